@@ -66,11 +66,7 @@ class ReplicaEngine:
             if encoded is not None:
                 given = ResumeSettings.decode(encoded)
                 vault, self.stored = open_vault(given, rank, self.report)
-                settings = replace(
-                    given,
-                    exact_only=False,  # no replica trains the batches of one that is away
-                    steps_made=0,
-                )
+                settings = replace(given, exact_only=False, steps_made=0)  # none trains an absent replica's batches
         except StateError as error:  # the next plan uses an older state
             end_worker(session, "lmres.errors.StateError", str(error))
         except LmresError as error:

@@ -130,6 +130,7 @@ class Connector:
         newest: The newest connected epoch. At first it is one of this process alone, as ``met`` and ``now`` are.
         met: The epoch that this process has entered last.
         now: The epoch whose groups the program uses.
+        is_expected: The program will enter the next epoch, so this newcomer passes no more.
     """
 
     def __init__(
@@ -140,8 +141,7 @@ class Connector:
         self.now = self.met = self.newest = _alone(membership.me)
         self.deadline = WaitDeadline(self.threads.changed, lambda: self.met.cut())  # noqa: PLW0108
         self.seen = self._awaited = self._returns_left = 0
-        self.is_last = self.is_out = False
-        self._is_expected = False
+        self.is_last = self.is_out = self.is_expected = False
         self._has_left = False
         """Whether another rank of this replica has ended the program, and the replica is no member any more."""
         self._passed: list[ConnectedEpoch] = []
@@ -238,16 +238,12 @@ class Connector:
     def pass_newest(self) -> bool:
         """Enter the newest epoch without taking part. Return False instead if its members wait for this newcomer."""
         with self.threads.changed:
-            if self._is_expected:
+            if self.is_expected:
                 return False
             self._passed.append(self.met)
             self.met = self.newest
         self.met.takes_part = False
         return True
-
-    def expect_newer(self, is_expected: bool) -> None:
-        """Pass no more epochs, because the program will enter the next one; or end that."""
-        self._is_expected = is_expected
 
     def use_met(self) -> None:
         """Let the program use the groups of the epoch that was entered last."""

@@ -242,13 +242,12 @@ class Replicas:
             self.step = step
             self._become(request)
             with self.threads.changed:
-                after = self.connector.met.epoch.number
-                self.connector.expect_newer(True)
+                after, self.connector.is_expected = self.connector.met.epoch.number, True
             # Some ranks have passed an epoch that others have not seen.
             (after,) = self.ranks.max_of(after, meets=False)
             self.membership.renew(after)
             received = self.meet(after)
-            self.connector.expect_newer(False)
+            self.connector.is_expected = False
             return received
 
     def take_part(self) -> None:
