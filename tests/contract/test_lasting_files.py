@@ -49,3 +49,10 @@ def test_a_multiple_waits_for_a_busy_store_and_is_never_pruned(stack: ExitStack,
         run.until_in_files(step)
     until(lambda: sorted(run.written()) == [3, 10], "only the multiple and the newest step are left")
     assert [event["step"] for event in run.coordinator.told("not_kept")] == [6, 9]
+
+
+def test_a_step_is_written_on_time_although_no_snapshot_follows(stack: ExitStack, tmp_path: Path) -> None:
+    run = Replicas(stack, tmp_path, 2, durable_every=None, durable_every_s=2.0)
+    for step in (1, 2):  # the first time counts from the start, and the next from an order
+        run.train(step)
+        run.until_in_files(step)

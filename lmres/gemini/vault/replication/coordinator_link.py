@@ -67,7 +67,8 @@ class CoordinatorLink:
 
     def assign(self, assignment: Assignment, safe: Key | None, *, new: bool) -> None:
         """Become the coordinator, or connect to it. ``new``: the assignment begins a generation, from ``safe``."""
-        self._ordered_s = self._ordered_s or time.monotonic()
+        if not self._ordered_s:
+            self._start_clock()
         if new:
             self._generation = assignment.generation
             self.verdict = GroupVerdict(number=-1, safe=safe)
@@ -145,6 +146,12 @@ class CoordinatorLink:
         self._disconnect()
         self.local = None
         self._listeners.clear()
+
+    def _start_clock(self) -> None:
+        """Only a report leads to an order, and the next snapshot may be minutes away. So one is repeated on time."""
+        self._ordered_s = time.monotonic()
+        if (every_s := self._services.options.durable_every_s) is not None:
+            self._services.loop.after(every_s, self._send_report)
 
     def _welcomed(self) -> None:
         """Start again, since the coordinator may be a new process. That counts from 0 and has no reports yet."""
@@ -233,7 +240,8 @@ class CoordinatorLink:
         if verdict.accepted_step < before.accepted_step:  # a new coordinator has not heard of that step yet
             verdict = replace(verdict, accepted_step=before.accepted_step)
         if verdict.persist and verdict.persist != self.verdict.persist:
-            self._ordered_s, self._has_ordered = time.monotonic(), True
+            self._has_ordered = True
+            self._start_clock()
         self.verdict = verdict
         if verdict.anchor is not None:
             self._anchors = {*sorted(self._anchors)[-_MAX_ANCHORS:], verdict.anchor}
