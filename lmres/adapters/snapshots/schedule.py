@@ -66,7 +66,7 @@ class SnapshotSchedule:
         self._steps = 0  # since the last capture began
         self._is_measuring = False  # the time before the first capture says nothing about a step
         self._last_step = 0  # the last one whose capture began, or was left out on purpose
-        self._is_unsealed = False  # that capture began, and the vault does not have it
+        self._held_by: int | None = None  # the pid of the vault that has that step, or does not need it
         self._reported_miss = self._replaced_miss = 0
         self._has_reported_overdue = False
         self._told_s = 0.0  # from the last capture to the last report of the pace
@@ -110,12 +110,12 @@ class SnapshotSchedule:
 
     def left_out(self, step: int) -> None:
         """Note that all ranks leave this step out, so that it does not count as missed."""
-        self._last_step, self._is_unsealed = step, False
+        self._last_step, self._held_by = step, self._vault.pid
 
     def withdrawn(self, step: int) -> None:
         """Note that a sealed snapshot is of no use after all."""
         if step == self._last_step:
-            self._is_unsealed = True
+            self._held_by = None
 
     def waited_in_vain(self) -> None:
         """Note that a forced snapshot has failed. Training does not wait for the next one."""
@@ -127,11 +127,11 @@ class SnapshotSchedule:
         if self._is_measuring:
             self.pace.passed(span)
             self.send_pace()
-        self._is_measuring, self._steps, self._last_step, self._is_unsealed = True, 0, step, True
+        self._is_measuring, self._steps, self._last_step, self._held_by = True, 0, step, None
 
     def sealed(self, *, blocking_s: float, beside_s: float) -> None:
         """Note that the vault has a snapshot, for which the program has waited and a thread has worked so long."""
-        self._may_force, self._is_unsealed = True, False
+        self._may_force, self._held_by = True, self._vault.pid
         self.meter.capture_s += blocking_s
         self.meter.copy_s += beside_s
 
@@ -149,12 +149,12 @@ class SnapshotSchedule:
 
     def missed_before(self, step: int, started_at: int) -> int:
         """Return the last step before this one that all ranks were to capture, if this rank has not, or has
-        discarded it; else 0. No capture may be in progress."""
+        discarded it, or has a new vault; else 0. No capture may be in progress."""
         extra_step = self._vault.agreed.extra_step
         due = max(self.pace.due_before(step), extra_step if extra_step < step else 0)
         if due > max(self._last_step, started_at):
             return due
-        return self._last_step if self._is_unsealed else 0
+        return self._last_step if self._held_by != self._vault.pid else 0
 
     def report_missed(self, missed: int, step: int, *, is_put_off: bool) -> None:
         """At the boundary of ``step``, have the other ranks drop a ``missed`` one, and ask for an extra step as soon as

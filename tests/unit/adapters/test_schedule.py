@@ -53,3 +53,16 @@ def test_kept_steps_are_forced_but_not_again_after_a_wait_in_vain() -> None:
     assert steps(schedule) == [5, 10]
     schedule.sealed(blocking_s=0.0, beside_s=0.0)
     assert steps(schedule, Urgency.FORCED) == [5, 10]
+
+
+def test_a_snapshot_that_has_died_with_its_vault_counts_as_missed() -> None:
+    vault = NoVault()
+    schedule = SnapshotSchedule(RARE, vault, on_intervals=lambda *_: None)
+    schedule.began(1000, modules=1)
+    schedule.sealed(blocking_s=0.0, beside_s=0.0)
+    assert schedule.missed_before(1010, started_at=0) == 0
+    vault.pid += 1
+    assert schedule.missed_before(1010, started_at=0) == 1000
+    schedule.began(1020, modules=1)
+    schedule.sealed(blocking_s=0.0, beside_s=0.0)
+    assert schedule.missed_before(1030, started_at=0) == 0
