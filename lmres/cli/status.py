@@ -36,7 +36,7 @@ WHY: dict[Reason, str] = {
     "failures": "a failure is expected every {between}, so this interval loses least",
     "corruption": "failures are rare, but replicas are compared at least every ten minutes",
     "files": "each checkpoint needs a new one (checkpoint.durable)",
-    "budget": "more of them would exceed checkpoint.overhead_budget ({budget:.2%})",
+    "budget": "more of them would exceed checkpoint.overhead_budget{budget}",
     "device": "the device needs so many steps to copy one",
     "bound": "checkpoint.max_interval_s demands this interval",
     "fixed": "checkpoint.interval_steps sets the interval",
@@ -220,7 +220,8 @@ def _cost_lines(value: RunStatus, width: int) -> list[str]:
         return []
     steps, budget = choice.steps, value.overhead_budget
     interval_s, behind_s = steps * choice.step_s, value.lag.safe_after_s if value.lag is not None else 0.0
-    why = WHY[choice.reason].format(budget=budget, between=duration_text(choice.between_failures_s))
+    between = duration_text(choice.between_failures_s)
+    why = WHY[choice.reason].format(budget="" if budget is None else f" ({budget:.2%})", between=between)
     notes = [
         f"why: a snapshot costs {1000 * choice.cost_s:.1f} ms, and {why}",
         f"a failure costs a restart and {duration_text(interval_s / 2 + behind_s)} of work on average",

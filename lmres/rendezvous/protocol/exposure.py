@@ -18,6 +18,8 @@ from lmres.rendezvous.protocol.records import VaultSummary
 from lmres.scout.consensus import ranks
 
 MISSED_INTERVALS = 3
+MISSED_LONG_INTERVALS, LONG_S = 1.25, 120.0
+"""In a long interval a missed snapshot is replaced well before the next one."""
 PATIENCE_MS = 15_000
 """Training time after the missed intervals. The agent asks its vault only every 5 s."""
 MAX_PATIENCE_MS = 600_000
@@ -98,7 +100,8 @@ class Exposure:
         took_ms, self._step, self._stepped_ms = now_ms - self._stepped_ms, step, now_ms
         since = self._since = step if self._since is None else self._since
         interval = max(self._interval, keeping.interval_steps if keeping is not None else 0)
-        if self.reason or step - since <= MISSED_INTERVALS * interval:
+        is_long = keeping and keeping.interval_choice and keeping.interval_choice.step_s * interval > LONG_S
+        if self.reason or step - since <= (MISSED_LONG_INTERVALS if is_long else MISSED_INTERVALS) * interval:
             return None
         self._overdue_ms += min(took_ms, STEP_MS)
         # A large state adds time: by the memory in the vault, or by the link or its limit if that is slower.

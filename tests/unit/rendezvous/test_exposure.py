@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import pytest
 
+from lmres.gemini.protocol.pace import IntervalChoice
 from lmres.rendezvous.protocol.exposure import PATIENCE_MS, Exposure, ProtectionChange
 from lmres.rendezvous.protocol.records import VaultSummary
 
@@ -22,7 +23,7 @@ class Training:
         self.exposure = Exposure(restored_step=restored, interval_steps=known or interval, keeping=None)
         self.interval, self.memory = interval, memory
         self.step, self.safe = restored, restored or None
-        self.now_ms, self.least_copy_s = 0, 0.0
+        self.now_ms, self.least_copy_s, self.choice = 0, 0.0, None
         self.capturing, self.is_copied, self.is_explained = (0, 1), True, False
         self.keeping = None
         self.changes: list[ProtectionChange] = []
@@ -34,7 +35,8 @@ class Training:
 
     def _round(self, now_ms):
         if now_ms % 5000 == 0:
-            self.keeping = replace(keeping(self.safe, memory=self.memory), least_copy_s=self.least_copy_s)
+            known = keeping(self.safe, memory=self.memory)
+            self.keeping = replace(known, least_copy_s=self.least_copy_s, interval_choice=self.choice)
         change = self.exposure.look(now_ms, self.step, self.keeping, (0, 1), is_explained=self.is_explained)
         self.changes += [change] if change else []
 
@@ -145,3 +147,11 @@ def test_captures_that_are_only_slow_are_soon_left_alone():
         run.train(50, 1000).is_copied = True
         run.train(1, 1000)
     assert run.told == [False, True, False, True]
+
+
+def test_a_long_interval_is_missed_only_once_before_the_alarm():
+    run = Training(64)
+    run.choice = IntervalChoice(steps=64, step_s=9.0)
+    assert run.train(5 * 64, 9000).told == []
+    run.is_copied = False
+    assert run.train(96, 9000).told == [False]

@@ -152,6 +152,8 @@ class CoordinatorLink:
         self._ordered_s = time.monotonic()
         if (every_s := self._services.options.durable_every_s) is not None:
             self._services.loop.after(every_s, self._send_report)
+            if not self._has_ordered:
+                self._services.loop.after(FIRST_WRITE_S, self._send_report)
 
     def _welcomed(self) -> None:
         """Start again, since the coordinator may be a new process. That counts from 0 and has no reports yet."""
