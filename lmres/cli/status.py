@@ -228,7 +228,8 @@ def _cost_lines(value: RunStatus, width: int) -> list[str]:
         f"training waits {share:.1%} of its time for captures and replays",
         "not measured: the hooks in each step, and the processor time of agent, vault and copying",
     ]
-    if value.replayed_share is not None and choice.replay_steps:
+    is_compared = value.replayed_share or any(state.verified_step for state in states)
+    if value.replayed_share is not None and choice.replay_steps and is_compared:
         replays = max(each.replay_steps for each in choices)
         replays = replays if budget is None else replay_interval(steps, replays)
         notes.append(f"replicas are compared at each snapshot, and a layer is replayed every {_every(replays)}")

@@ -323,16 +323,18 @@ def _named(found: Sequence[tuple[str, str]]) -> list[str]:
 
 
 def _lag(nodes: Sequence[NodeStatus]) -> MeasuredLag | None:
-    """A vault measures up to its last safe step. If more steps have come since, they count, at the measured pace."""
+    """A vault measures up to its last safe step. If more steps have come since, they count, at the usual pace."""
     states = ((n.step or 0, n.state) for n in nodes if n.role == "active" and n.state is not None)
     kept = [(step, state) for step, state in states if state.safe_step is not None and state.lag_s is not None]
     if not kept:
         return None
     measured = max(state.lag_steps or 0 for _, state in kept)
     steps = max(measured, *(step - (state.safe_step or 0) for step, state in kept))
+    lag_s = max(state.lag_s or 0.0 for _, state in kept)
+    step_s = max((state.interval_choice.step_s for _, state in kept if state.interval_choice), default=0.0)
     return MeasuredLag(
         safe_after_s=max(state.safe_after_s or 0.0 for _, state in kept),
-        lag_s=max(state.lag_s or 0.0 for _, state in kept) * (steps / measured if measured else 1),
+        lag_s=lag_s + (steps - measured) * (step_s or (lag_s / measured if measured else 0.0)),
         lag_steps=steps,
     )
 

@@ -162,6 +162,9 @@ def test_status_shows_the_worst_lag_of_the_nodes() -> None:
     assert mentions(" ".join(run.text().split()), "lag", "36.5 s", "8 steps", "17.00 s")
     run.renews("b", step=17, keeping=keeping)  # no newer step is safe
     assert mentions(" ".join(run.text().split()), "lag", "73.0 s", "16 steps")
+    usual = IntervalChoice(steps=8, step_s=0.5)  # one step of the measured ones has stalled
+    run.renews("b", step=17, keeping=replace(keeping, interval_choice=usual))
+    assert mentions(" ".join(run.text().split()), "lag", "40.5 s", "16 steps")
 
 
 def test_status_says_what_fits_into_memory(run: Run) -> None:

@@ -69,6 +69,7 @@ def install(session: WorkerSession, state: str | None, watch: str | None, replic
         session.named_modules.append(function.partition(":")[0])
         resolve_name(function)(settings, state, session, counter)
     elif state is not None:
+        session.named_modules.append("torch._dynamo")  # the first replay imports it, if no optimizer has
         _protect(state, session, counter)
     if watch is not None:  # last, so that it records the program's calls and not ours
         try:

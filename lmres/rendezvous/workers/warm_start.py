@@ -150,7 +150,7 @@ class ForkServer:
             if not self.learned and not self._preload:
                 reason: str | None = "no worker has reported yet what the program sets in its environment"
             elif server is None or imports is None:
-                reason = "the warm workers are not ready yet"
+                reason = "no warm workers are ready"
             elif (reason := unfit(server.launch, imports, launch) or server.why_not_waiting()) is None:
                 pipe = WorkerPipe()
                 descriptors = (*pipe.worker_fds, _descriptor(stdout, 1), _descriptor(stderr, 2))
