@@ -133,6 +133,7 @@ class StepCounter:
             session.send(FirstStep(step))
         elif self._made == 2 and session.import_order in sys.meta_path:  # a program that execs must not start warm
             report_modules(session)
+            sys.meta_path.remove(session.import_order)
 
     def _report_open_files(self) -> None:
         """Report the files that the program keeps open, if they have changed."""
