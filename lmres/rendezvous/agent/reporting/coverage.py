@@ -239,7 +239,7 @@ class ProtectionLine:
             lost = counted(max(interval, keeping.lag_steps or 0), "step")
         else:
             return "a failure costs a restart and the steps since the last snapshot (lmres status shows the interval)"
-        return f"a failure costs a restart, the current step and up to {lost} more"
+        return f"a failure costs a restart, one step and up to about {lost} more"
 
 
 class UnsoughtReporter:
