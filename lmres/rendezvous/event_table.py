@@ -172,7 +172,7 @@ OF_STATE = {
         "an incomplete checkpoint of the program was moved out of its way", {"moved_to": ""}
     ),
     "checkpoint_set_aside": EventDescription(
-        "a state that is given up, or that of a failed or stopped run without a durable directory, is now in files",
+        "a state is now in files: it is given up, the store is lost, or a run without a durable directory has ended",
         _KEPT | dict.fromkeys(("ranks", "directory", "folder", "problem"), ""),
     ),
     "protection_armed": EventDescription("a protection begins, or is back", _PROTECTION),

@@ -435,7 +435,7 @@ def test_a_failure_to_set_aside_is_reported_and_captures_go_on(
     node.vault.set_aside(order(tmp_path / "files", *ranks, within_s=within_s))
     node.assign(2, 0)
     capture(node.reserving(0, 2, SIZE), 1)
-    (told,) = node.told("set_aside")
+    (told,) = until(lambda: node.told("set_aside"), "the report")
     assert why in told["problem"]
 
 

@@ -9,10 +9,13 @@ from pathlib import Path
 import psutil
 import pytest
 
+from lmres.gemini.files.layout import scan
+from lmres.gemini.protocol.inventory import complete_in_files
 from tests.contract.etcd_members import etcd_binary
 from tests.e2e.cluster import PROGRAM, WITHOUT_TORCH, cluster, printed_at, wait_until
 from tests.e2e.endless import tell_to_stop, until_told
 from tests.e2e.hosts import GLOO, hosts
+from tests.e2e.running import running
 from tests.messages import mentions
 
 LMRES = [sys.executable, "-m", "lmres.cli.main"]
@@ -155,11 +158,14 @@ def test_slow_and_lossy_links(tmp_path: Path) -> None:
 
 
 def test_the_stores_host_is_lost(tmp_path: Path) -> None:
+    """The state is in files long before ``read_timeout``, since a scheduler may kill the job at any time."""
+    files, env = tmp_path / "files", {"HOLD_AT": "15", **GLOO}
+    policy = f"{POLICY}checkpoint: {{interval_steps: 1, durable: {{directory: {files}}}}}\n"
     with (
         hosts("h1", "h2", "h3") as net,
-        cluster(tmp_path, endpoint=f"{net.address('h3')}:29411", policy=POLICY, env={"STEPS": "3000", **GLOO}) as c,
+        running(tmp_path, "cycle.py", endpoint=f"{net.address('h3')}:29411", policy=policy, env=env) as run,
     ):
-        conf = {"read_timeout": "6"}
+        c, conf = run.cluster, {"read_timeout": "10"}
         # h3 only carries the store: its agent comes first, but not into the group, since it is drained at once.
         s = c.start("h3", prefix=net.prefix("h3"), conf=conf, args={"--nnodes": "2:3"})
         s.wait_event("agent_joined")
@@ -175,6 +181,8 @@ def test_the_stores_host_is_lost(tmp_path: Path) -> None:
         a.wait_event("agent_joined")
         b = c.start("h2", prefix=net.prefix("h2"), conf=conf)
         assert a.wait_event("plan_committed")["active"] == {"0": "h1", "1": "h2"}
-        a.wait_step(3)
+        run.wait_held()
         net.cut("h3")
+        wait_until("files", lambda: any(key.step >= 13 for key in complete_in_files(scan(files, c.run_id).copies)))
+        assert a.is_alive and b.is_alive
         assert [a.wait_exit(60), b.wait_exit(60)] == [75, 75]

@@ -3,9 +3,16 @@
 import os
 import signal
 import time
+from contextlib import AbstractContextManager
 from pathlib import Path
 
+import pytest
+
+from lmres.gemini.files.layout import scan
+from lmres.gemini.protocol.inventory import complete_in_files
 from tests.e2e.cluster import cluster, wait_until
+from tests.e2e.files import assert_continues
+from tests.e2e.running import Run, running
 from tests.messages import mentions
 
 
@@ -46,12 +53,40 @@ def test_a_store_frozen_for_good_ends_every_agent_with_75(tmp_path: Path) -> Non
             assert node.events("fault_detected", failure_class="store_lost")
 
 
-def test_a_killed_store_ends_every_agent_with_75(tmp_path: Path) -> None:
-    with cluster(tmp_path, env={"STEPS": "3000"}) as c:
-        nodes = c.form("a", "b", "c")
-        os.kill(c.store_pid(), signal.SIGKILL)
-        assert [n.wait_exit(60) for n in nodes] == [75, 75, 75]
-        c.assert_nothing_left(within_s=15)
+@pytest.mark.parametrize(
+    ("program", "names", "nnodes", "nproc", "ending"),
+    [
+        pytest.param(("cycle.py",), "abs", "2:3", 2, "", id="ddp"),
+        pytest.param(("sharded.py", "fsdp2"), "abcd", "4:4", 1, "signal", id="fsdp2"),
+        pytest.param(("cycle.py",), "as", "1:2", 1, "no directory", id="standby"),
+    ],
+)
+def test_the_next_job_continues_where_the_first_host_was_lost(
+    tmp_path: Path, program: tuple[str, ...], names: str, nnodes: str, nproc: int, ending: str
+) -> None:
+    def job(name: str, files: Path | None, **env: str) -> AbstractContextManager[Run]:
+        policy = f"checkpoint: {{interval_steps: 1, durable: {{directory: {files or 'null'}}}}}\n"
+        return running(tmp_path / name, *program, nnodes=nnodes, nproc=nproc, policy=policy, run_id="lost", env=env)
+
+    files = None if ending == "no directory" else tmp_path / "files"
+    with job("first", files, HOLD_AT="15") as run:
+        first, *others = run.cluster.form(*names)
+        run.wait_held()
+        store = run.cluster.store_pid()
+        first.kill_node()
+        os.kill(store, signal.SIGKILL)
+        for node in others if ending == "signal" else ():  # as a scheduler ends a job that has lost a node
+            node.signal(signal.SIGTERM)
+        assert {node.wait_exit() for node in others} == {1 if ending == "signal" else 75}, run.logs()
+        run.cluster.assert_nothing_left(within_s=15)
+        written = run.cluster.all_events("checkpoint_set_aside")
+        assert {event["problem"] for event in written} == {""}, run.logs()
+    files = files or Path(written[0]["directory"])
+    step = max(complete_in_files(scan(files, "lost").copies)).step
+    assert step >= 15 - 2  # as after the loss of another host
+    with job("second", files) as run:
+        run.cluster.form(*names)
+        assert_continues(run, step)
 
 
 def test_a_dead_port_is_given_up_after_timeout(tmp_path: Path) -> None:

@@ -219,6 +219,7 @@ class Story:
         unlisted: str = "",
         unreadable: str = "",
         is_partial: bool = False,
+        is_rescued: bool = False,
     ) -> Story:
         """The node tells what its vault holds: images as RANK@STEP/ORIGIN, with +PART where not all parts are there.
 
@@ -228,6 +229,7 @@ class Story:
         topology = topology_text(nodes=nodes or self._nodes, local_world_size=1)
         places = [(i, "memory") for i in images] + [(i, "durable") for i in files.split()]
         copies = tuple(_copy(i, place, topology, ddp=ddp, finite=i != spoilt) for i, place in places)
+        copies = tuple(replace(copy, is_rescued=is_rescued) for copy in copies)
         head = self.view.newest_plan()
         held = Holdings(
             node_id=node,

@@ -172,6 +172,11 @@ def test_new_job_follows_two_that_were_killed_in_their_first_writes(golden: Gold
     golden(_new_job()).holds("a", files="0@100/1 0@100/2").holds("b", files="0@100/1 0@100/2").commits()
 
 
+def test_new_job_follows_one_whose_rescue_is_incomplete(golden: Golden) -> None:
+    story, files = golden(_new_job()), "1@100/1 1@101/1"
+    story.holds("a", files=files, is_rescued=True).holds("b", files=files, is_rescued=True).commits()
+
+
 def test_new_job_finds_no_way_back(golden: Golden) -> None:
     golden(_from_files(3, *WAY_BACK))
 

@@ -150,7 +150,7 @@ class Vault:
         """Start to write snapshots to files, or to wait for copies on other hosts. ``saved`` reports the result."""
         self._call(order)
 
-    def set_aside(self, order: messages.SetAside) -> None:
+    def set_aside(self, order: messages.SetAside | messages.Rescue) -> None:
         """Start to write a state that the run gives up. Call it before ``prepare`` and ``assign`` drop that state."""
         self._call(order)
 

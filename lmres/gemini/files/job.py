@@ -30,11 +30,13 @@ class WriteReason:
     - ``discards_newer``: the next job must continue from this step. So newer steps of its history are removed first,
       or banned if they stay.
     - ``makes_room``: if the store may be full, the steps before the newest complete one are removed.
+    - ``skips_written``: a snapshot that another host has written by now is left as it is.
     - ``marks_before``, ``marks_after``: the empty files that the step's folder gets (``layout``).
     """
 
     discards_newer: bool = False
     makes_room: bool = False
+    skips_written: bool = False
     marks_before: tuple[str, ...] = ()
     marks_after: tuple[str, ...] = ()
 
@@ -108,6 +110,10 @@ class WriteJob:
             mark(self.directory, self.run_id, self.key, name)
 
     def _write(self, snapshot: SnapshotToWrite) -> None:
+        rank = snapshot.copy.rank
+        if self.reason.skips_written and layout.scan(self.directory, self.run_id, [rank], self.key).copies:
+            snapshot.is_written = True
+            return
         try:
             try:
                 self._write_once(snapshot)

@@ -19,7 +19,8 @@ Rules:
 7. A step is removed only by its own history, and only if all its files are understood. A step that is set aside has a
    file ``set-aside`` in its folder and is never removed. If a job has ended with an older step, it also has a file
    ``banned``, and is restored only if there is no other. A step at which the training has reached its end has a file
-   ``finished``, and one that replay has certified a file ``certified``. These marks are empty.
+   ``finished``, and one that replay has certified a file ``certified``. One that the vaults have written without
+   their store has a file ``rescued``. These marks are empty.
 8. A step is removed as a whole. Its folder is renamed first, so that no scan sees an incomplete step. A name that
    begins with a dot belongs to something incomplete or removed. Where nothing can be renamed, the manifests go first.
 9. A manifest that is not valid is damage, unless its hidden draft is beside it. Then its writer has not finished, and
@@ -63,7 +64,8 @@ SET_ASIDE = "set-aside"
 BANNED = "banned"
 FINISHED = "finished"
 CERTIFIED = "certified"
-_MARKS = (SET_ASIDE, BANNED, FINISHED, CERTIFIED)
+RESCUED = "rescued"
+_MARKS = (SET_ASIDE, BANNED, FINISHED, CERTIFIED, RESCUED)
 DRAFT = ".draft-"
 _VERSIONS = (1, 2, 3, 4, 5)
 _ABSENT = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG})
@@ -356,8 +358,8 @@ def _reader(directory: str | Place, run_id: str) -> tuple[_Reader, Place]:
 
 def with_marks(copy: Copy, names: Collection[str]) -> Copy:
     """Return the snapshot with the marks that are among these names in the folder of its step."""
-    aside, banned, finished, certified = (name in names for name in _MARKS)
-    return replace(copy, is_aside=aside, is_banned=banned, is_finished=finished, is_certified=certified)
+    aside, banned, done, certified, rescued = (name in names for name in _MARKS)
+    return replace(copy, is_aside=aside, is_banned=banned, is_finished=done, is_certified=certified, is_rescued=rescued)
 
 
 def _is_manifest(name: str) -> bool:

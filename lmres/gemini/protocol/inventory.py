@@ -89,7 +89,7 @@ class Copy:
     one. ``for_all``: the files of this key are complete, and this copy stands for those of all ranks. ``is_aside``: its
     files are never removed. ``is_banned``: a job has ended with an older state, from which the next one continues.
     ``is_finished``: its files say that the training has reached its end at this step. ``is_certified``: they say that
-    replay has certified it.
+    replay has certified it. ``is_rescued``: they were written without a plan, and may never have been complete.
     """
 
     rank: int
@@ -108,6 +108,7 @@ class Copy:
     is_banned: bool = False
     is_finished: bool = False
     is_certified: bool = False
+    is_rescued: bool = False
 
     def __post_init__(self) -> None:
         if min(self.rank, self.step, self.origin) < 0:

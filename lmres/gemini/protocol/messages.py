@@ -378,7 +378,7 @@ class SetAside(VaultMessage):
 
     ``sharing``: ranks whose shared part is written by another rank. ``shared_by``: their ``inventory.named_writers``.
     ``for_good``: the files are never pruned. ``within_s``: the time for each directory. ``is_abandoned``: the run goes
-    back, and the next job must too.
+    back, and the next job must too. ``is_rescue``: it is a part of a ``Rescue``.
     """
 
     key: Key
@@ -389,6 +389,14 @@ class SetAside(VaultMessage):
     within_s: Number
     is_abandoned: bool = False
     shared_by: tuple[Count, ...] = ()
+    is_rescue: bool = False
+
+
+class Rescue(VaultMessage):
+    """Write the newest steps of a frozen vault without a plan. Those that ``doubts`` cover count as abandoned."""
+
+    directory: str
+    doubts: tuple[Doubt, ...] = ()
 
 
 class Limit(VaultMessage):
@@ -404,7 +412,7 @@ class EndVault(VaultMessage):
 
 
 Order: TypeAlias = (
-    Assign | Load | FreezeSnapshots | GetSnapshots | SaveSnapshots | SetAside | Limit | GetStatus | EndVault
+    Assign | Load | FreezeSnapshots | GetSnapshots | SaveSnapshots | SetAside | Rescue | Limit | GetStatus | EndVault
 )
 
 

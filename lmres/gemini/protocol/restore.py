@@ -126,7 +126,7 @@ def choose(
             refused.append(f"{_key_text(key)} is incomplete")  # only counted; a search would read all other keys
             incomplete += [] if why else [key]
             continue
-        why = why or _differing(stock, key, own)
+        why = why or differing(stock, key, own)
         found = {} if why else _find(stock, step, homes)
         missing = {rank: f.missing for rank, f in found.items() if f.missing}
         if not why and not missing and other is not None:
@@ -411,7 +411,7 @@ def _excluded(step: _Step, banned: frozenset[tuple[int, int]], doubts: tuple[Dou
     return "" if step.finite else "holds values that are not finite"
 
 
-def _differing(stock: Stock, key: Key, topology: str) -> str:
+def differing(stock: Stock, key: Key, topology: str) -> str:
     """Return why the key is corrupt, or "". Compares ranks that were equal in the newest verified key.
 
     A failure may come before the group has compared its newest snapshots.

@@ -266,6 +266,7 @@ class VaultCore:
         """Enter a generation and disconnect the workers of older ones. Ranks of another group's size are retired."""
         if generation < self.generation:
             raise ValueError(f"generation {generation} is over, generation {self.generation} has begun")
+        self.saver.end_rescue()
         if generation != self.generation:
             self.generation, self.state = generation, VaultState.UNASSIGNED
             for rank in self.ranks.values():

@@ -263,6 +263,8 @@ class Reception:
                 core.saver.save(order)
             case messages.SetAside():
                 core.saver.set_aside(order)
+            case messages.Rescue():
+                core.saver.rescue(order, core.coordinator.verdict, core.ranks.keys())
             case messages.GetSnapshots():
                 result = core.snapshots()
             case messages.Limit():

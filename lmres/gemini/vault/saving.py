@@ -9,6 +9,7 @@
    thread and a time limit for itself, since it may never answer.
 5. Only the first directory relies on other nodes for shared parts. They may not have come to the later ones.
 6. The events ``saved`` and ``set_aside`` report the result, with a problem if there was one.
+7. In a *rescue* no plan can come. The vault makes the orders to set aside itself, and carries them out in turn.
 """
 
 from __future__ import annotations
@@ -20,8 +21,11 @@ from functools import partial
 
 from lmres.gemini.files import layout
 from lmres.gemini.files.job import FINISH, STOP, SnapshotToWrite, WriteJob, WriteReason
-from lmres.gemini.protocol.inventory import Copy, Key, sharing_ranks, writers_by_rank
-from lmres.gemini.protocol.messages import SaveSnapshots, SetAside
+from lmres.gemini.protocol.coordinator import GroupVerdict
+from lmres.gemini.protocol.inventory import Copy, Key, named_writers, sharing_ranks, writers_by_rank
+from lmres.gemini.protocol.limits import write_limit_s
+from lmres.gemini.protocol.messages import Rescue, SaveSnapshots, SetAside
+from lmres.gemini.protocol.restore import Stock, differing
 from lmres.gemini.vault.listing import KnownFiles
 from lmres.gemini.vault.replication.announcer import CopyAnnouncer
 from lmres.gemini.vault.services import Services
@@ -44,6 +48,7 @@ class Saver:
     """Returns how long a snapshot may take from its capture until it is safe."""
     _last_save: tuple[Key, frozenset[int], bool] | None = None
     _writes: list[_OrderedWrite] = field(default_factory=list)
+    _rescues: list[SetAside] = field(default_factory=list)  # the first one is being written
 
     @property
     def is_setting_aside(self) -> bool:
@@ -55,6 +60,7 @@ class Saver:
         if self._last_save == (key, ranks, order.is_finished):
             return
         self._last_save = key, ranks, order.is_finished
+        self.end_rescue()
         directory = self.services.options.durable_directory
         wanted = ranks - self.files.ranks(key)
         limit_s = SEAL_S + self.round_s()
@@ -86,9 +92,43 @@ class Saver:
         def report(directory: str, problem: str) -> None:
             state = {"step": order.key.step, "origin": order.key.origin, "ranks": list(order.ranks)}
             self.services.emit("set_aside", {**state, "directory": directory, "problem": problem})
+            if self._rescues and self._rescues[0] is order:
+                self._rescue_next(self._rescues[1:])
             self.services.changed()
 
         self._write(order, order.directories, report)
+
+    def rescue(self, order: Rescue, verdict: GroupVerdict, local: Collection[int]) -> None:
+        """Start to write the safe key and those that may be safe elsewhere: the ``local`` ranks, then the copies."""
+        self.end_rescue()
+        stock, orders, within_s = Stock(), [], write_limit_s(self.services.memory.held)
+        new = partial(SetAside, directories=(order.directory,), for_good=False, within_s=within_s, is_rescue=True)
+        for copy in self.copies():
+            stock.copies.setdefault(copy.key, []).append(copy)
+        for key, copies in sorted(stock.copies.items()):
+            is_newer = verdict.safe is None or key > verdict.safe
+            is_open = is_newer and not verdict.is_aborted(key) and not differing(stock, key, copies[0].topology)
+            ranks = {copy.rank for copy in copies}
+            if key != verdict.safe and not (is_open and ranks.issuperset(local)):
+                continue
+            sharing = sharing_ranks({copy.rank: copy.shared for copy in copies})
+            is_abandoned = any(doubt.covers(key) for doubt in order.doubts)
+            of_key = partial(new, key, sharing=tuple(sharing), shared_by=named_writers(sharing))
+            for some in filter(None, (ranks.intersection(local), ranks.difference(local))):
+                orders.append(of_key(ranks=tuple(sorted(some)), is_abandoned=is_abandoned))
+        self._rescue_next(orders)
+
+    def _rescue_next(self, orders: list[SetAside]) -> None:
+        self._rescues = orders
+        if orders:
+            self.set_aside(orders[0])
+
+    def end_rescue(self) -> None:
+        """Give up a rescue because the run goes on. Its restore and its captures would wait for the write."""
+        current, self._rescues = self._rescues[:1], []
+        for write in [write for write in self._writes if write.order in current]:
+            write.cancel(waits=False)
+            self._writes.remove(write)
 
     def close(self) -> None:
         """Stop writing and remove incomplete files."""
@@ -132,11 +172,11 @@ class _OrderedWrite:
                     self._keep_open(copy.for_files(sharing))
         self._try_next()
 
-    def cancel(self) -> None:
+    def cancel(self, *, waits: bool = True) -> None:
         self._current = None
         for job in self._running:
             job.cancel()
-        for threads in self._running.values():
+        for threads in self._running.values() if waits else ():
             threads.join(1.0)
 
     def _keep_open(self, copy: Copy) -> None:
@@ -160,7 +200,8 @@ class _OrderedWrite:
             # An abandoned state is marked first: the run may end at any time, and neither continue nor remove it.
             before = (layout.BANNED, layout.SET_ASIDE) if order.is_abandoned and is_own else ()
             after = (layout.SET_ASIDE,) if order.for_good and (self._snapshots or there) else ()
-            reason = WriteReason(marks_before=before, marks_after=after)
+            rescued = (layout.RESCUED,) if order.is_rescue and not there else ()
+            reason = WriteReason(skips_written=order.is_rescue, marks_before=(*before, *rescued), marks_after=after)
         else:
             reason = FINISH if order.is_finished else STOP
         snapshots, known = self._to_write(there), self.copies[0] if self.copies else self.files.listed.get(order.key)

@@ -49,8 +49,8 @@ from lmres.rendezvous.protocol.leases import extended
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner import signals
 from lmres.rendezvous.protocol.planner.preemption import LAST_TO_END_MS, WRITE_SHARE
-from lmres.rendezvous.protocol.planner.resume import Checkpointing
-from lmres.rendezvous.protocol.records import Delivery, Lease, Point
+from lmres.rendezvous.protocol.planner.resume import Checkpointing, doubts_of
+from lmres.rendezvous.protocol.records import Delivery, Evidence, Lease, Point
 from lmres.rendezvous.protocol.rounds import End, Freeze, Inputs, Outcome
 from lmres.rendezvous.protocol.vault_orders import VaultPlan, vault_plan_of
 from lmres.rendezvous.torch_agent import WorkerSpec
@@ -276,6 +276,7 @@ class ControlLoop:
             read_timeout_s=self._options.read_timeout_s,
             heartbeat_interval_s=beat.interval_s,
             heartbeat_timeout_s=beat.timeout_s,
+            on_no_time=self._rescue,
             first_request_ms=ETCD_REQUEST_MS if self._options.store.type == "etcd" else None,
             lease=None if self.context.is_replica else fence,  # a replica that is cut off can not change the epoch
         )
@@ -389,6 +390,7 @@ class ControlLoop:
     def _stand_down(self, silent_s: float) -> None:
         """Stop the workers at once, because others may be about to start in their place."""
         workers = self.workers
+        self._rescue()
         if workers.stopping:
             workers.stop(at_once=True)  # a worker may still be writing a checkpoint
         if workers.stopping or not workers.alive:
@@ -397,6 +399,17 @@ class ControlLoop:
         log.warning("%s: other nodes may replace it now", detail)
         workers.faults.add(self.context.cause("store_lost", detail))  # if none has, the group starts again
         workers.stop(at_once=True)
+
+    def _rescue(self, *, is_last: bool = False) -> None:
+        """Have the vault write its newest steps, since the store may be gone. ``is_last``: that ends this agent."""
+        plan, agent = self.outcome.plan if self.outcome is not None else None, self.context.agent
+        if self._vault is None or plan is None or plan.action == "stop" or self.ending() or self._life.leave:
+            return
+        self._detectors.judge_corruption()
+        own = [fact for fact in self.workers.facts if isinstance(fact, Evidence) and fact.reaction == "recover"]
+        limits = [e.trusted for e in (*agent.own.failures(plan.generation), *own) if e.trusted and e.trusted[0]]
+        doubts = doubts_of(plan, min(limits, default=None))
+        self._vault.rescue(plan.generation, doubts, lists_all=not agent.settings.config.is_large, is_last=is_last)
 
     def fail(self, error: BaseException) -> None:
         """Stop the workers and hand the error that ended a thread to the main thread, which ends the agent."""
@@ -407,6 +420,7 @@ class ControlLoop:
             fields = {"suspects": [], "evidence": [{"reporter": self.context.me.node_id}], "detail": str(error)}
             emit = self.context.events.emit
             emit("fault_detected", self.workers.generation, failure_class="store_lost", verdict="attributed", **fields)
+            self._rescue(is_last=self._life.notice is None)
         elif not isinstance(error, LmresError):
             log.error("a thread of lmres failed; the workers are stopped", exc_info=error)
         self.workers.stop()

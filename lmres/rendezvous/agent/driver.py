@@ -102,6 +102,8 @@ class Driver:
     first_request_ms: int | None = None
     """The time of a request in the first tries, if the store may lose one. etcd does so while it elects a leader."""
     lease: LeaseFence | None = None
+    on_no_time: Callable[[], None] = lambda: None
+    """Is called after each try while the store stays silent, if this agent was told to end."""
 
     def round(self) -> tuple[Outcome, Inputs]:
         """Run one complete round, and return its outcome and its inputs. Raises StoreLost."""
@@ -120,6 +122,8 @@ class Driver:
                 refused_since = min(refused_since, now) if isinstance(error, StoreRefused) else math.inf
                 if inputs.leave is not None or (inputs.notice is not None and inputs.notice.is_over(inputs.now_ms)):
                     leaving_since = min(leaving_since, now)
+                if inputs.notice is not None and now >= failing_since + LEAVE_S:
+                    self.on_no_time()
                 if now >= min(failing_since + self.read_timeout_s, refused_since + REFUSED_S, leaving_since + LEAVE_S):
                     message = f"the store at {self.endpoint} was unreachable for {now - failing_since:.0f} s: {error}"
                     raise StoreLost(message) from error

@@ -22,9 +22,9 @@ from typing import Any
 from lmres.errors import LmresError, VaultError
 from lmres.gemini.client.agent import END_S, SOCKET_NAME, Vault
 from lmres.gemini.files.layout import run_folder, step_folder
-from lmres.gemini.protocol.inventory import Copy, Holdings, Key, topology_text
+from lmres.gemini.protocol.inventory import Copy, Doubt, Holdings, Key, topology_text
 from lmres.gemini.protocol.limits import write_limit_s
-from lmres.gemini.protocol.messages import Prepare, SaveSnapshots
+from lmres.gemini.protocol.messages import Prepare, Rescue, SaveSnapshots
 from lmres.gemini.protocol.pace import IntervalChoice, waiting_share
 from lmres.link.settings import ResumeSettings
 from lmres.rendezvous.agent.context import AgentContext
@@ -97,6 +97,7 @@ class VaultController:
         """The newest view of the plan for which the vault keeps states."""
         self._plans = _PlanOrders(context, self._supervisor)
         self._save_order: SaveStep | None = None
+        self._is_rescued = False  # since the last round
         self.saved: Saved | None = None
         """Result of the last order to save; None while it is not finished."""
         self._orders: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
@@ -146,7 +147,7 @@ class VaultController:
         nodes hold copies now. A frozen vault is not updated, because the snapshots that it has reported must not
         change.
         """
-        generation = vault_plan.plan.generation
+        generation, self._is_rescued = vault_plan.plan.generation, False
         if generation > self._newest:
             was_there, self._newest = self._newest > 0 or generation == 1, generation
             if was_there and vault_plan.plan.set_aside is not None:
@@ -202,6 +203,16 @@ class VaultController:
         if order != self._save_order:
             self._save_order, self.saved = order, None
             self._orders.put(lambda: self._save(order))
+
+    def rescue(self, generation: int, doubts: tuple[Doubt, ...], *, lists_all: bool, is_last: bool) -> None:
+        """Write the newest steps, once for each outage of the store. Without a directory only if the agent ends."""
+        policy, vault = self._context.policy, self._supervisor.vault
+        if self._is_rescued or vault is None or not (is_last or durable_directory(policy)):
+            return
+        self._is_rescued, directory = True, aside_directories(policy, f"{self._token[:8]}-last")[0]
+        log.warning("the store does not answer, so the vault writes the newest state that it has to %s", directory)
+        self.freeze(generation, lists_all=lists_all)
+        self._orders.put(lambda: vault.set_aside(Rescue(directory, doubts)))
 
     def close(self, *, hurry: bool = False) -> None:
         """End the vault, once it has written a state that is set aside. ``hurry``: this agent is killed in a moment."""

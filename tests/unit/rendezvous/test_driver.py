@@ -1,5 +1,6 @@
 """A round is repeated while the store does not answer, but not for ever."""
 
+from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 
@@ -107,6 +108,14 @@ def test_a_store_that_is_lost(
     with pytest.raises(StoreLost, match=r"host:1 was unreachable"):
         host.driver.round()
     assert lasts_s <= host.now_s - 100 <= lasts_s + 1
+
+
+@pytest.mark.parametrize(("failures", "is_told", "is_called"), [(9, True, True), (2, True, False), (9, False, False)])
+def test_a_signal_leaves_no_time_to_wait_for_the_store(monkeypatch, failures, is_told, is_called) -> None:
+    notice, calls = Notice(reason="SIGTERM", at_ms=100_000, within_ms=25_000) if is_told else None, []
+    host = Host(monkeypatch, [StoreUnavailable("silent")] * failures, notice=notice)
+    replace(host.driver, on_no_time=lambda: calls.append(1)).round()
+    assert bool(calls) == is_called
 
 
 def test_an_agent_that_was_suspended_in_a_request_tries_again(monkeypatch: pytest.MonkeyPatch) -> None:

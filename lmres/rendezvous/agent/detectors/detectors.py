@@ -72,7 +72,7 @@ class Detectors:
 
     def follow(self, outcome: Outcome) -> None:
         """Pass on the result of a round. Called by the control thread."""
-        self._judge_corruption()
+        self.judge_corruption()
         if not self.is_on:
             return
         self.round_trips.follow(self._context.me, self._context.agent.cache.peers())
@@ -93,7 +93,7 @@ class Detectors:
         self._corruption.put((now_ms(), found))
         self._context.poke()
 
-    def _judge_corruption(self) -> None:
+    def judge_corruption(self) -> None:
         context, generation = self._context, self._worker_group.generation
         while not self._corruption.empty():
             (at_ms, found), view = self._corruption.get(), context.agent.own

@@ -263,9 +263,10 @@ def _explained(nothing: Resume, found: NothingToRestore, view: View, stock: Stoc
     newest, silence, was_complete = view.newest_plan(), nothing.silence, found.lost
     if newest is None and not found.refused:
         # A history with a single incomplete step is what a job leaves that was killed while it wrote its first one.
-        histories = {copies[0].root for copies in stock.copies.values()}
+        # A rescue may leave more of them, so its steps do not count.
+        roots = [copies[0].root for copies in stock.copies.values() if not copies[0].is_rescued]
         is_any_whole = any(copy.for_all for copies in stock.copies.values() for copy in copies)
-        was_complete = is_any_whole or (bool(stock.ever) and not 0 < len(histories) == len(stock.copies))
+        was_complete = is_any_whole or (bool(stock.ever) and (not stock.copies or len(set(roots)) < len(roots)))
     began_again = newest is not None and not newest.recovery_step and bool(stock.copies)
     from_zero = is_asked or (began_again and all(any(d.covers(key) for d in nothing.doubts) for key in stock.copies))
     was_there = not from_zero and (was_complete or (newest is not None and newest.recovery_step > 0))
