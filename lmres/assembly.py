@@ -20,7 +20,7 @@ from lmres.policy.schema import Policy, diff_policies, policy_to_dict
 from lmres.rendezvous.agent.context import Extensions, MetricsSink, Notifier
 from lmres.rendezvous.agent.reporting.log_output import setup_logging
 from lmres.rendezvous.handler import LmresHandler
-from lmres.rendezvous.options import POLL_KEY, AgentOptions, parse_options
+from lmres.rendezvous.options import POLL_KEY, AgentOptions, parse_options, policy_file
 from lmres.rendezvous.protocol.records import Keys
 from lmres.store.open import open_store
 from lmres.system.addresses import default_node_id
@@ -41,7 +41,7 @@ def make_handler(parameters: RendezvousParameters) -> LmresHandler:
     policy = None
     notes: list[str] = []
     if options.policy_path is not None:
-        policy = options.applied_to(load_policy(options.policy_path, notes.append))
+        policy = options.applied_to(load_policy(policy_file(options.policy_path), notes.append))
         problem = unavailable(policy)
         if problem is not None:
             raise ConfigError(f"{options.policy_path}: {problem}")

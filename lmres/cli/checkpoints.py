@@ -23,6 +23,7 @@ from lmres.export.steps import Checkpoints, KeptStep, choose, defaults, select, 
 from lmres.export.target import ExportTarget
 from lmres.gemini.files.damage import REMEDIES, explain
 from lmres.policy.paths import local_path
+from lmres.prefix.reports import local_runs
 from lmres.system.words import counted, first_few
 
 HELP = "list or verify the kept steps, or export one for torch"
@@ -67,7 +68,7 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
             return _act(arguments, replace(output, notes=[_WHERE_STEPS_ARE]), directory, found, arguments.rdzv_id)
         except ConfigError as error:
             raise ConfigError(f"{error}; {_WHERE_STEPS_ARE}") from error
-    if not (arguments.rdzv_endpoint or os.environ.get("PET_RDZV_ENDPOINT")):
+    if not (arguments.rdzv_endpoint or os.environ.get("PET_RDZV_ENDPOINT") or local_runs()):
         raise ConfigError("no checkpoints selected: give DIRECTORY, or the --rdzv-endpoint of a running job")
     with closing(RunningJob(select_run(arguments), arguments.step)) as job:
         if arguments.action is _export:

@@ -23,6 +23,7 @@ from lmres.cli import (
     lighthouse,
     policy,
     requests,
+    run,
     secret,
     simulate,
     status,
@@ -46,6 +47,7 @@ class Command(NamedTuple):
 
 
 COMMANDS = (
+    Command("run", run.HELP, run.configure, run.execute),
     Command("status", status.HELP, add_run_options, status.execute),
     Command("top", top.HELP, add_run_options, top.execute),
     Command("dashboard", dashboard.HELP, dashboard.configure, dashboard.execute),
@@ -85,8 +87,7 @@ class _AskVersion(argparse.Action):
 
 def build_parser() -> Parser:
     """Build the parser for all subcommands. It stores the chosen one in ``namespace.command``."""
-    start = "To start one: torchrun --rdzv-backend=lm_resiliency."
-    parser = Parser("lmres", f"See and steer runs that recover from failures by themselves. {start}")
+    parser = Parser("lmres", "Start, see and steer training runs that recover from failures by themselves.")
     add_json_option(parser)
     parser.add_argument("-V", "--version", action=_AskVersion, nargs=0, help="print the version of lmres")
     subparsers = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
@@ -105,6 +106,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     try:
         arguments = build_parser().parse_args(argv)
         command: Command = arguments.command
+        if command.name == "run":  # a --json in its command is not for lmres
+            output = CommandOutput(json="--json" in argv[: len(argv) - len(arguments.words)])
         return command.execute(arguments, output)
     except _VersionAsked:
         output.emit({"lmres": __version__}, f"lmres {__version__}")

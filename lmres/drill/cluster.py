@@ -13,7 +13,6 @@ import json
 import os
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -27,6 +26,7 @@ import psutil
 
 from lmres.errors import ExitCode, LmresError
 from lmres.observer.events import EventFields
+from lmres.system.addresses import free_port
 
 PROGRAM = Path(__file__).with_name("program.py")
 TORCHRUN = ("-m", "torch.distributed.run")
@@ -57,18 +57,6 @@ class AgentProcess(Protocol):
     def wait(self, timeout: float) -> int: ...
 
     def kill(self) -> None: ...
-
-
-def free_port(wanted: int = 0) -> int:
-    """Return a port of the loopback address that is free for a server with SO_REUSEADDR. Raises OSError if the
-    ``wanted`` one is not.
-
-    The server may need seconds to start. A closed connection keeps the port for a minute (TIME_WAIT), so the kernel
-    does not choose it for another socket meanwhile.
-    """
-    with socket.create_server(("127.0.0.1", wanted)) as server, socket.create_connection(server.getsockname()):
-        server.accept()[0].close()  # the end that closes first keeps its port
-        return int(server.getsockname()[1])
 
 
 def wait_until(what: str, condition: Callable[[], T | None], timeout_s: float = BOUND_S) -> T:

@@ -4,6 +4,10 @@ from __future__ import annotations
 
 import os
 
+TYPE_CHECKING = False  # defined here because importing typing is slow
+if TYPE_CHECKING:
+    from collections.abc import MutableMapping, Sequence
+
 ONPATH = os.path.abspath(f"{__file__}/../../adapters/bootstrap/onpath")  # noqa: PTH100 (pathlib is slow to import)
 """The folder that comes first on the worker's path."""
 PTH_VARIABLE = "LMRES_BOOTSTRAP"
@@ -20,11 +24,16 @@ REPLICA_VARIABLE = "LMRES_REPLICA"
 """For a replica of quorum mode: the function that attaches it, as ``module:name``, a space, and its settings."""
 WATCH_VARIABLE = "LMRES_WATCH"
 """Set if the worker's progress is to be recorded."""
+RUN_VARIABLE = "LMRES_RUN"
+"""The options of ``lmres run``, until a launcher has taken them."""
 FD_VARIABLE = "LMRES_WARM_FD"
 """The descriptor of a fork server's connection to its agent."""
 MARK_VARIABLE = "LMRES_FORKED_TOKEN"
 """Reserves the space for a forked worker's token in the memory block that /proc/PID/environ shows. It is as long as
 ``TOKEN_VARIABLE``, which replaces it."""
+
+
+_LAUNCHERS = "torchrun torch.distributed.run torch.distributed.launch accelerate deepspeed mpirun mpiexec srun"
 
 
 def bootstrap_env(env: dict[str, str]) -> dict[str, str]:
@@ -37,3 +46,24 @@ def bootstrap_env(env: dict[str, str]) -> dict[str, str]:
 def has_bootstrap(pythonpath: str) -> bool:
     """Return whether a process with this PYTHONPATH attaches."""
     return pythonpath.split(os.pathsep, maxsplit=1)[0] == ONPATH
+
+
+def hide_bootstrap(env: MutableMapping[str, str]) -> None:
+    """Remove what would load lmres into a child."""
+    env.pop(PTH_VARIABLE, None)
+    entries = env.get("PYTHONPATH", "").split(os.pathsep)
+    if entries == [ONPATH]:
+        del env["PYTHONPATH"]
+    elif ONPATH in entries:
+        env["PYTHONPATH"] = os.pathsep.join(entry for entry in entries if entry != ONPATH)
+
+
+def launcher_in(command: Sequence[str]) -> tuple[str, Sequence[str]]:
+    """Return the launcher of workers that this command starts, and its arguments; "" if it starts none."""
+    for at, word in enumerate(command):
+        name = word.rpartition("/")[2]
+        if name in _LAUNCHERS.split():
+            return name, command[at + 1 :]
+        if not name.startswith("python") and name not in ("-u", "-m"):
+            break
+    return "", ()

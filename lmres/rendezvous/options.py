@@ -25,12 +25,13 @@ from urllib.parse import quote
 
 from lmres.errors import ConfigError
 from lmres.policy.messages import nearest_name, shown
-from lmres.policy.paths import local_path
+from lmres.policy.paths import escaped, local_path, path_or_url
 from lmres.policy.schema import MIN_HEARTBEATS_PER_TIMEOUT, HeartbeatPolicy, Policy
 from lmres.policy.values import number, switch
 from lmres.store.address import DEFAULT_PREFIX, EtcdAccess, StoreAddress
 
 BACKEND = "lm_resiliency"
+DEFAULT_POLICY = "default"
 STORE_TYPES: Final = ("tcp", "etcd", "file")
 FILE_PORTS: Final = range(10_000, 29_000)
 """For ``store_type=file``: below torch's ports, and below those that Linux gives to connections."""
@@ -57,8 +58,10 @@ PATH_KEYS: Final = frozenset({*_ETCD_FILES, "secret_file"})
 STORE_KEYS: Final = ETCD_KEYS | {"store_type", "secret_file"}
 POLL_KEY: Final = "lm_resiliency_poll_interval_ms"
 KEYS: Final = {
-    "lm_resiliency_worker_config": "path of the policy file",
+    "lm_resiliency_worker_config": "path of the policy file, or `default` for all defaults",
     "policy": "the same as `lm_resiliency_worker_config`",
+    "checkpoints": "overrides the policy's `checkpoint.durable.directory`",
+    "slot_variables": "`true`: each worker gets the variables of Slurm, MPI and DeepSpeed for its rank",
     "node_id": "name of this node; give each agent its own if several run on one host",
     "failure_domain": "what fails together, such as a rack (by default the node); copies go to different ones",
     "state_dir": "folder for events, logs and sockets; by default under `$XDG_RUNTIME_DIR` or the temporary folder",
@@ -145,10 +148,15 @@ class AgentOptions:
     read_timeout_s: float
     join_timeout_s: float
     heartbeat_timeout_s: float | None = None
+    checkpoints: str | None = None
+    slot_variables: bool = False
 
     def applied_to(self, policy: Policy | None) -> Policy:
         """Return the policy, or the default one, with the settings that these options override."""
         policy = policy or Policy()
+        if self.checkpoints is not None:
+            durable = replace(policy.checkpoint.durable, directory=escaped(self.checkpoints))
+            policy = replace(policy, checkpoint=replace(policy.checkpoint, durable=durable))
         if self.heartbeat_timeout_s is None:
             return policy
         interval_s = min(policy.heartbeat.interval_s, self.heartbeat_timeout_s / MIN_HEARTBEATS_PER_TIMEOUT)
@@ -182,6 +190,7 @@ def parse_options(
     if policy is not None and alias is not None and policy != alias:
         found = f"found {shown(policy)}, while its alias policy has {shown(alias)}"
         reader.problems.append(f"lm_resiliency_worker_config: {found}; give one of the two")
+    checkpoints = reader.text("checkpoints")
     options = AgentOptions(
         endpoint=reader.file_endpoint or endpoint,
         store=store,
@@ -191,7 +200,9 @@ def parse_options(
         min_nodes=min_nodes,
         max_nodes=max_nodes,
         local_addr=local_addr or None,  # PET_LOCAL_ADDR may be empty
-        policy_path=policy or alias,
+        policy_path=policy or alias or (checkpoints and DEFAULT_POLICY),
+        checkpoints=checkpoints and reader.attempt(lambda: path_or_url(checkpoints, what="checkpoints")),
+        slot_variables=bool(reader.flag("slot_variables")),
         restart_context_path=reader.path("lm_resiliency_restart_context_path"),
         state_dir=reader.path("state_dir"),
         node_id=reader.text("node_id"),
@@ -210,6 +221,11 @@ def parse_options(
     reader.milliseconds_as_s(POLL_KEY)
     reader.raise_problems()
     return options
+
+
+def policy_file(path: str) -> str | None:
+    """Return the file that the key ``policy`` names, None for all defaults."""
+    return None if path == DEFAULT_POLICY and not Path(path).is_file() else path
 
 
 def split_conf(text: str) -> dict[str, str]:

@@ -52,8 +52,8 @@ _ignored: set[int] = set()
 log = logging.getLogger("lmres")
 T = TypeVar("T")
 
-INDEX_VARIABLES = ("SLURM_NODEID", "JOB_COMPLETION_INDEX")
-"""Set by Slurm's ``srun``, and by Kubernetes in the pods of an indexed Job."""
+INDEX_VARIABLES = ("SLURM_NODEID", "JOB_COMPLETION_INDEX", "SKYPILOT_NODE_RANK")
+"""Set by Slurm's ``srun``, by Kubernetes in the pods of an indexed Job, and by SkyPilot."""
 TIMEOUT_VARIABLE = "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"
 _TORCHS_TIMEOUT_S = 30
 
@@ -214,6 +214,11 @@ def _local_of_caller(function: str, name: str, kind: type[T]) -> T | None:
     return None
 
 
+def caller_arguments() -> argparse.Namespace | None:
+    """Return torchrun's parsed arguments, None if the launch has not come through its ``run``."""
+    return _local_of_caller("run", "args", argparse.Namespace)
+
+
 def given_shutdown_timeout_s() -> float | None:
     """Return the seconds from SIGTERM to SIGKILL that the user has given: the option, else the variable, else None.
 
@@ -221,7 +226,7 @@ def given_shutdown_timeout_s() -> float | None:
     """
     # Older versions of torch have no such option. Newer ones put their own default into the ``LaunchConfig``.
     configured = getattr(_local_of_caller("launch_agent", "config", object), "shutdown_timeout", None)
-    given = getattr(_local_of_caller("run", "args", argparse.Namespace), "shutdown_timeout", None)
+    given = getattr(caller_arguments(), "shutdown_timeout", None)
     for value in (None if configured == _TORCHS_TIMEOUT_S else configured, given):
         if value is not None and value >= 0:
             return float(value)
@@ -233,7 +238,7 @@ def given_shutdown_timeout_s() -> float | None:
 
 def given_node_rank() -> int | None:
     """Return torchrun's ``--node-rank``, None if the user gave none. ``planner/ordering.py`` uses it."""
-    args = _local_of_caller("run", "args", argparse.Namespace)
+    args = caller_arguments()
     return node_rank_in(args, sys.argv[1:], os.environ) if args is not None else None
 
 

@@ -186,6 +186,18 @@ def route_address(family: socket.AddressFamily) -> str | None:
         return None
 
 
+def free_port(wanted: int = 0) -> int:
+    """Return a port of the loopback address that is free for a server with SO_REUSEADDR. Raises OSError if the
+    ``wanted`` one is not.
+
+    The server may need seconds to start. A closed connection keeps the port for a minute (TIME_WAIT), so the kernel
+    does not choose it for another socket meanwhile.
+    """
+    with socket.create_server(("127.0.0.1", wanted)) as server, socket.create_connection(server.getsockname()):
+        server.accept()[0].close()  # the end that closes first keeps its port
+        return int(server.getsockname()[1])
+
+
 def advertised_address(*, local_addr: str | None, endpoint_host: str, connected_address: str) -> str:
     """Return the address by which peers reach this host.
 

@@ -22,6 +22,7 @@ JOB_SIGNALS = (*END_SIGNALS, *USER_SIGNALS, signal.SIGALRM)
 """A scheduler may send these to every process of a job. No helper process of lmres ends by them."""
 
 P_PIDFD = 3
+PR_SET_PDEATHSIG = 1
 F_ADD_SEALS, F_GET_SEALS = 1033, 1034
 F_SEAL_SEAL, F_SEAL_SHRINK, F_SEAL_GROW = 1, 2, 4
 

@@ -54,6 +54,8 @@ def attach(numbers: str | None) -> None:
         """Install the rest before the program's code runs."""
         if os.getpid() != pid or not _may_train(os.environ.pop(ATTACH_VARIABLE, given), is_worker=own is not None):
             return
+        if launcher := names.launcher_in(sys.orig_argv)[0]:
+            say(f"lmres: the training runs without protection: a worker has started {launcher}, a second launcher")
         session = own
         try:
             session = _claim(link, own) if link is not None else own
@@ -112,13 +114,9 @@ def _claim(link: str, own: WorkerSession | None) -> WorkerSession | None:
 
 def _hide(env: MutableMapping[str, str]) -> None:
     """Remove what would make a child attach."""
-    for name in (*_OF_AGENT, names.PTH_VARIABLE):
+    for name in _OF_AGENT:
         env.pop(name, None)
-    entries = env.get("PYTHONPATH", "").split(os.pathsep)
-    if entries == [names.ONPATH]:
-        del env["PYTHONPATH"]
-    elif names.ONPATH in entries:
-        env["PYTHONPATH"] = os.pathsep.join(entry for entry in entries if entry != names.ONPATH)
+    names.hide_bootstrap(env)
 
 
 def _report_failure(error: Exception, session: WorkerSession | None = None, *, is_replica: bool = False) -> None:

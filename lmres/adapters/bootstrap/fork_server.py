@@ -51,7 +51,6 @@ LENGTH = struct.Struct("!I")
 ADOPTION_S = 10.0
 """How long a worker waits until it is a child of the agent. Normally that takes less than a millisecond."""
 MAX_OUTPUT_BYTES = 64 * 1024
-_PR_SET_PDEATHSIG = 1
 
 
 def stand_by() -> Callable[[], None]:
@@ -145,7 +144,7 @@ def _fork_worker(channel: socket.socket, agent: int, descriptors: list[int]) -> 
             os._exit(1)
         time.sleep(0.0002)
     os.setsid()
-    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+    ctypes.CDLL(None).prctl(linux.PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
     with socket.socket(fileno=descriptors[4]) as handshake:
         handshake.sendall(struct.pack("!I", os.getpid()))
         if handshake.recv(1) != b"+" or os.getppid() != agent:

@@ -30,6 +30,7 @@ from lmres.rendezvous.protocol.records import Formed
 from lmres.rendezvous.protocol.rounds import End, Inputs, Outcome, StopWorkers
 from lmres.rendezvous.protocol.view import View
 from lmres.rendezvous.torch_agent import WorkerSpec, passed_barrier_store
+from lmres.rendezvous.workers.task_variables import HOSTS_VARIABLE
 from lmres.system.addresses import default_node_id, gloo_interface, is_loopback, means_loopback
 from lmres.system.auth import MAKE_SECRET, NO_SECRET
 
@@ -186,6 +187,9 @@ class AgentNode:
         self._write_context(plan, slot)
         env = self._worker_env(plan, slot)
         os.environ.update(env)
+        if self.options.slot_variables:
+            has_names = self.node_id == os.environ.get("SLURMD_NODENAME")
+            env[HOSTS_VARIABLE] = ",".join(n.node_id for n in plan.active) if has_names else formed.master_address
         if plan.group is not None:
             env |= self._extensions.replica_env(context.me.address, plan.group)
         self._loop.begin(plan, slot, env)

@@ -50,7 +50,6 @@ Stream = IO[str] | IO[bytes] | int | None
 ExitFilter = Callable[["WorkerProcess", int], bool]
 """Returns whether torch may see this exit status of the worker now. The thread that polls calls it."""
 
-_PR_SET_PDEATHSIG = 1
 MAX_SAVES = 8
 MAX_FACTS, FACT_CHARS = 16, 200
 """Facts are part of each heartbeat, so they are few and short."""
@@ -372,7 +371,7 @@ def start_tied(
     prctl, handle = libc.prctl, libc.signal
     prctl.argtypes = (ctypes.c_int, *[ctypes.c_ulong] * 4)
     handle.argtypes, handle.restype = (ctypes.c_int, ctypes.c_void_p), ctypes.c_void_p
-    arguments = (_PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
+    arguments = (linux.PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
     # A scheduler may send a warning to all processes. A program without a handler for it must go on.
     handlers = [(int(number), int(signal.SIG_IGN)) for number in linux.USER_SIGNALS]
     handlers += [(int(number), int(signal.SIG_DFL)) for number in handled_by_torch()]

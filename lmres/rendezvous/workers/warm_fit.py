@@ -20,9 +20,11 @@ from pathlib import Path
 import msgspec
 
 from lmres.link.modules import ALL_NAMES, READ_BY_LIBRARIES, file_stamp, variable_of, without_value
+from lmres.rendezvous.workers.task_variables import TASK_VARIABLES
 
 LAUNCH_VARIABLES = frozenset(
     {
+        *TASK_VARIABLES,
         "RANK",
         "LOCAL_RANK",
         "WORLD_SIZE",

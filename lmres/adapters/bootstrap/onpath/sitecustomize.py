@@ -19,7 +19,7 @@ HERE = os.path.dirname(os.path.abspath(__file__))  # noqa: PTH100, PTH120 (pathl
 def _hide_folder() -> None:
     sys.path[:] = [entry for entry in sys.path if entry != HERE]
     entries = os.environ.get("PYTHONPATH", "").split(os.pathsep)
-    if HERE in entries and "LMRES_WORKER_LINK" not in os.environ:
+    if HERE in entries and "LMRES_WORKER_LINK" not in os.environ and "LMRES_RUN" not in os.environ:
         entries.remove(HERE)
         if entries:
             os.environ["PYTHONPATH"] = os.pathsep.join(entries)
@@ -38,10 +38,12 @@ class _WithoutLmres:
         if name != "torch" or self._is_reported:
             return
         self._is_reported = True
-        reason = f"{sys.executable} cannot import lmres ({self._error!r}). Install the agent's version of lmres there"
+        reason = f"{sys.executable} cannot import lmres ({self._error!r}). Install the same version of lmres there"
         sys.stderr.write(f"lmres: the program runs without protection: {reason}\n")
         if self._is_worker and os.environ.get("LMRES_RESUME_STEP", "0") != "0":
             os._exit(1)  # it would silently start again from step 0; the next plan lets it use its own checkpoint
+        if self._link is None:
+            return
         import socket
 
         with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as agent:
@@ -60,9 +62,13 @@ def _attach() -> None:
     is_child_of_agent = link is None or link.startswith(f"lmres-{os.getppid()}-")
     if os.getpid() != os.getsid(0) or not is_child_of_agent:
         numbers = None  # this is not the worker itself
-    if numbers is None and link is None:
-        return
     try:
+        if numbers is None and link is None:
+            if "LMRES_RUN" in os.environ:  # no worker, but perhaps a launcher
+                from lmres.prefix.hook import install
+
+                install()
+            return
         from lmres.adapters.bootstrap.attach import attach_worker
     except Exception as error:  # another interpreter, or the package is broken
         sys.meta_path.insert(0, _WithoutLmres(link, error, numbers is not None))

@@ -29,6 +29,7 @@ from lmres.store.etcd.http import Login, MemberConnection
 from lmres.store.etcd.messages import RangeReply, decode, newest_request
 from lmres.system.auth import read_secret
 from lmres.system.daemon import begin, log, trim_log
+from lmres.system.linux import PR_SET_PDEATHSIG
 from lmres.system.sockets import Deadline
 
 _POLL_S = 0.3
@@ -36,7 +37,6 @@ _REQUEST_MS = 2_000
 _STOP_S = 2.0
 _MOST_STARTS = 20
 _MAX_FILES = 65_536
-_PR_SET_PDEATHSIG = 1
 SETTLE_MS = 1_000
 
 
@@ -135,7 +135,7 @@ def _run(settings: SidecarSettings, signals: list[int]) -> bool:
         settings.command,
         stdin=subprocess.DEVNULL,
         env=member_environment(os.environ),
-        preexec_fn=lambda: prctl(_PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0),  # noqa: PLW1509 (no threads here)
+        preexec_fn=lambda: prctl(PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0),  # noqa: PLW1509 (no threads here)
     )
     try:
         log(f"the member ends: {_watch(member, settings, signals)}")

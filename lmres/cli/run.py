@@ -1,0 +1,103 @@
+"""``lmres run``: protect the training that a command starts (``lmres.prefix``)."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import re
+import shutil
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+from lmres.cli.command import CommandOutput, between
+from lmres.errors import ConfigError
+from lmres.link.environment import RUN_VARIABLE, launcher_in
+from lmres.policy.load import load_policy
+from lmres.policy.messages import shown
+from lmres.policy.paths import directory, escaped, local_path
+from lmres.prefix.reports import Request
+from lmres.prefix.scheduler import MAX_HOSTS, check_one_task
+from lmres.prefix.supervisor import Supervisor
+from lmres.rendezvous.options import encode_run_id
+
+HELP = "start a command, and protect the training that it launches; ends with the command's exit code"
+_TORCHRUN = (sys.executable, "-m", "torch.distributed.run")
+
+
+def configure(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument
+    add("--policy", metavar="FILE", help="default: all defaults")
+    text = "the run's name; a job with the same name continues (default: of the command, or of the scheduler's job)"
+    add("--id", metavar="NAME", help=text)
+    add("--standbys", metavar="N", type=between(int, 0, MAX_HOSTS), default=0, help="hold back N of the job's hosts")
+    add("--checkpoints", metavar="DIR", help="keep the state in this folder or bucket, which all hosts share")
+    text = "COMMAND is the worker: start it P times on each host. P may also be gpu, cpu or auto"
+    add("--nproc-per-node", "--nproc_per_node", metavar="P", type=_workers, help=text)
+    add("--dry-run", action="store_true", help="start nothing, and print the torchrun command")
+    add("words", metavar="-- COMMAND", nargs=argparse.REMAINDER, help="as you would start it without lmres")
+
+
+def _workers(text: str) -> str:
+    return text if text in ("gpu", "xpu", "cpu", "auto") else str(between(int, 1, 4096)(text))
+
+
+def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
+    words: list[str] = arguments.words[arguments.words[:1] == ["--"] :]
+    if not words:
+        raise ConfigError("no command: give it after --, as in: lmres run -- torchrun --standalone train.py")
+    if RUN_VARIABLE in os.environ or "LMRES_GENERATION" in os.environ:
+        raise ConfigError("this command runs below lmres already, so remove the second 'lmres run'")
+    check_one_task(os.environ)
+    request = _request(arguments)
+    if request.is_worker:
+        words = _as_worker(words, arguments.nproc_per_node)
+    if not arguments.dry_run:
+        return Supervisor(request).run(words)
+    from lmres.prefix.rewrite import dry_run
+
+    name, rest = launcher_in(words)
+    is_known = name in ("torchrun", "torch.distributed.run")
+    chosen, command = dry_run(request, rest if is_known else ["PROGRAM"])
+    if not is_known:
+        chosen += f". This is for a plain torchrun: the launch of {shown(words[0])} keeps its own hosts and workers"
+    if not output.json:
+        print(f"lmres run: {chosen}", file=sys.stderr)
+    output.emit({"chosen": chosen, "command": command}, command)
+    return 0
+
+
+def _request(arguments: argparse.Namespace) -> Request:
+    """Check the options before anything starts. Paths become absolute, because a script may change its folder."""
+    policy, checkpoints = arguments.policy, arguments.checkpoints
+    for option, value in (("--policy", policy), ("--checkpoints", checkpoints), ("--id", arguments.id)):
+        if value is not None and not value.strip():
+            raise ConfigError(f"{option}: found nothing; is a variable of your script not set?")
+    if policy is not None:
+        load_policy(policy)
+    if arguments.id is not None:
+        encode_run_id(arguments.id)
+    return Request(
+        policy=policy and str(Path(local_path(policy, what="--policy", to_read=True)).absolute()),
+        run_id=arguments.id,
+        standbys=arguments.standbys,
+        checkpoints=checkpoints and escaped(directory(checkpoints, what="--checkpoints")),
+        is_worker=arguments.nproc_per_node is not None,
+    )
+
+
+def _as_worker(words: Sequence[str], workers: str) -> list[str]:
+    """Return the torchrun command that starts this worker. Workers start warm if it names their Python itself."""
+    if name := launcher_in(words)[0]:
+        advice = "leave out --nproc-per-node" if name.startswith(("torch", "accelerate")) else f"leave out {name}"
+        raise ConfigError(f"with --nproc-per-node the command is the worker, but {name} is a launcher; {advice}")
+    torchrun, found = [*_TORCHRUN, f"--nproc-per-node={workers}"], shutil.which(words[0])
+    if found is None and words[0].endswith(".py") and Path(words[0]).is_file():
+        return [*torchrun, *words]
+    if found is None:
+        raise ConfigError(f"the command {shown(words[0])} was not found; give a program, such as: python train.py")
+    program = list(words[2 if words[1:2] == ["-u"] else 1 :])
+    if re.fullmatch(r"python[0-9.]*", Path(found).name) and program and not re.match("-(?!m$)", program[0]):
+        os.environ["PYTHON_EXEC"] = str(Path(found).absolute())
+        return [*torchrun, *program[: program[0] == "-m"], "--", *program[program[0] == "-m" :]]
+    return [*torchrun, "--no-python", "--", *words]

@@ -1,0 +1,73 @@
+"""Wait in each Python below ``lmres run`` for a launch, and report a training that begins without one."""
+
+from __future__ import annotations
+
+import functools
+import os
+import sys
+from collections.abc import Callable
+from types import ModuleType
+
+from lmres.adapters.interpose.imports import when_imported
+from lmres.prefix.reports import Request, report
+from lmres.system.log_output import say
+
+_UNPROTECTED = "the training may run without protection"
+_ADVICE = {
+    "llamafactory": "set FORCE_TORCHRUN=1, so that LLaMA-Factory uses torchrun",
+    "swift": "set NPROC_PER_NODE, so that ms-swift uses torchrun",
+}
+AS_WORKER = "start the program itself, with P workers on each host: lmres run --nproc-per-node=P -- python PROGRAM"
+
+
+def install() -> None:
+    """Called when the interpreter starts."""
+    request = Request.inherited()
+    when_imported("torch.distributed.launcher.api", functools.partial(_rewrite_launches, request), _UNPROTECTED)
+    when_imported("torch.optim.optimizer", functools.partial(_notice_training, request), _UNPROTECTED)
+    when_imported("accelerate.utils.launch", _use_torchrun_for_one, _UNPROTECTED)
+
+
+def _rewrite_launches(request: Request, api: ModuleType) -> None:
+    torchs = api.launch_agent
+
+    def launch_agent(config: object, entrypoint: object, words: list[object], **more: object) -> object:
+        launch = functools.partial(torchs, config, entrypoint, words, **more)
+        if not isinstance(entrypoint, str):  # lmres does not attach to a function
+            return launch()
+        from lmres.prefix.rewrite import rewritten
+
+        with rewritten(request, config, [entrypoint, *map(str, words)]):
+            return launch()
+
+    api.launch_agent = launch_agent  # type: ignore[attr-defined]
+
+
+def _notice_training(request: Request, module: ModuleType) -> None:
+    """No worker has this hook, so a process that makes an optimizer trains without lmres."""
+    torchs = module.Optimizer.__init__
+
+    @functools.wraps(torchs)
+    def first_optimizer(*args: object, **kwargs: object) -> None:
+        if module.Optimizer.__init__ is first_optimizer:
+            module.Optimizer.__init__ = torchs
+        advice = next((text for name, text in _ADVICE.items() if name in sys.modules), AS_WORKER)
+        text = f"{sys.argv[0]} trains without protection, because torchrun has not started it. To protect it, {advice}"
+        if report(request.socket, "bypass", text) is None and os.environ.get("LOCAL_RANK", "0") == "0":
+            say(f"lmres: {text}")
+        torchs(*args, **kwargs)
+
+    module.Optimizer.__init__ = first_optimizer
+
+
+def _use_torchrun_for_one(module: ModuleType) -> None:
+    """accelerate starts a single process by itself. Put torchrun before it."""
+    theirs: Callable[[object], tuple[list[str], dict[str, str]]] = module.prepare_simple_launcher_cmd_env
+
+    def prepare(args: object) -> tuple[list[str], dict[str, str]]:
+        command, env = theirs(args)
+        if command[0] == sys.executable and getattr(args, "num_machines", 1) == 1:
+            command = [sys.executable, "-m", "torch.distributed.run", "--standalone", *command[1:]]
+        return command, env
+
+    module.prepare_simple_launcher_cmd_env = prepare  # type: ignore[attr-defined]

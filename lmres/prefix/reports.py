@@ -1,0 +1,88 @@
+"""What ``lmres run`` and the processes below it tell each other. Each of those Pythons imports this module.
+
+A process sends one report to the supervisor's socket, and gets one answer. The socket has no file, so nothing is left,
+and the kernel lists it for ``lmres status``. Both ends must belong to one user.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import socket
+import struct
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+
+from lmres.link.environment import RUN_VARIABLE
+
+MESSAGE_BYTES = 1 << 16
+WAIT_S = 5.0
+_NAME = f"lmres-run-{os.geteuid()}-"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Request:
+    """The options of ``lmres run``. ``is_worker``: the command is the worker. ``socket``: that of the supervisor."""
+
+    policy: str | None = None
+    run_id: str | None = None
+    standbys: int = 0
+    checkpoints: str | None = None
+    is_worker: bool = False
+    socket: str = field(default_factory=lambda: _NAME + os.urandom(12).hex())
+
+    def encode(self) -> str:
+        return json.dumps(asdict(self))
+
+    @classmethod
+    def inherited(cls) -> Request:
+        return cls(**json.loads(os.environ[RUN_VARIABLE]))
+
+
+@dataclass(frozen=True, slots=True)
+class LocalRun:
+    """A run that ``lmres run`` has started on this host. ``folders``: its ``own_folders``."""
+
+    endpoint: str
+    run_id: str
+    conf: dict[str, str]
+    folders: list[str]
+
+
+def own_folders() -> list[str]:
+    """Return the runtime, working and temporary folder. They tell which of several runs a command means."""
+    return [os.environ.get("XDG_RUNTIME_DIR", ""), os.path.realpath("/proc/self/cwd"), os.environ.get("TMPDIR", "")]
+
+
+def peer_pid(connection: socket.socket) -> int:
+    """Return the process at the other end. Raises PermissionError if it is another user's."""
+    pid, uid, _ = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+    if uid != os.geteuid():
+        raise PermissionError(f"the process {pid} belongs to the user {uid}")
+    return int(pid)
+
+
+def report(name: str, kind: str, text: str = "") -> str | None:
+    """Send a report to the supervisor with this socket, and return its answer. None: it is not on this host."""
+    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as connection:
+        connection.settimeout(WAIT_S)
+        try:
+            connection.connect(f"\0{name}")
+            peer_pid(connection)
+            connection.send(f"{kind} {text}".encode())
+            return connection.recv(MESSAGE_BYTES).decode()
+        except OSError:
+            return None
+
+
+def local_runs() -> list[LocalRun]:
+    """Return the runs that this user has started on this host with ``lmres run``, but not those of another
+    runtime folder."""
+    try:
+        sockets = Path("/proc/net/unix").read_text(errors="replace")
+    except OSError:
+        return []
+    answers = (report(name, "where") for name in sorted(set(re.findall(f"@({_NAME}[0-9a-f]+)", sockets))))
+    runs, runtime = [LocalRun(**json.loads(answer)) for answer in answers if answer], own_folders()[0]
+    return [run for run in runs if not runtime or run.folders[0] in ("", runtime)]

@@ -1,0 +1,117 @@
+"""Run the command of ``lmres run``: pass on signals and the exit code, and say so if no launch has reached the plugin.
+
+Programs between this process and the agent may end on a signal, and may turn the agent's exit code into 1. So the agent
+gets each signal directly, the supervisor waits for it too, and its code counts in both cases.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import os
+import signal
+import socket
+import subprocess
+import threading
+import time
+from collections.abc import Sequence
+
+from lmres.errors import ConfigError
+from lmres.link.environment import ONPATH, PTH_VARIABLE, RUN_VARIABLE, bootstrap_env
+from lmres.prefix.hook import AS_WORKER
+from lmres.prefix.reports import MESSAGE_BYTES, WAIT_S, Request, peer_pid
+from lmres.rendezvous.workers.proctree import Process, read_process, still_alive
+from lmres.system.container import STORE_VARIABLE, store_ends_with_agent
+from lmres.system.linux import JOB_SIGNALS, PR_SET_PDEATHSIG
+from lmres.system.log_output import say
+
+LAUNCH_S = 60.0
+"""After so long without a launch the user is told. A script may still be preparing its data."""
+POLL_S = 0.1
+_SIGNALS = {*JOB_SIGNALS, signal.SIGCHLD}
+_WHY_NOT = (
+    f"If the command uses no torchrun, {AS_WORKER}. If torchrun runs in a container, over ssh or in another Python, "
+    "put 'lmres run --' before it there"
+)
+
+
+class Supervisor:
+    """The main thread waits for signals, and another one answers the reports."""
+
+    def __init__(self, request: Request) -> None:
+        self._request = request
+        self._programs: list[str] = []
+        self._agents: list[Process] = []
+        self._runs: dict[Process, str] = {}
+        self._agents_code: int | None = None
+        self._said: set[str] = set()
+
+    def run(self, command: Sequence[str]) -> int:
+        """Return the exit code of the command, 128 + N if the signal N has ended it. Raises ConfigError."""
+        with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
+            listener.bind(f"\0{self._request.socket}")
+            listener.listen()
+            child = self._start(command, signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS))
+            threading.Thread(target=self._serve, args=(listener.dup(),), daemon=True).start()
+        warn_at = time.monotonic() + LAUNCH_S
+        while child.poll() is None or any(map(still_alive, self._agents)):
+            heard = signal.sigtimedwait(_SIGNALS, POLL_S)
+            if heard is not None and heard.si_signo != signal.SIGCHLD and heard.si_code <= 0:  # else of the terminal
+                pids = {agent.pid for agent in self._agents if still_alive(agent)}
+                for pid in pids | ({child.pid} if child.returncode is None else set()):
+                    with contextlib.suppress(ProcessLookupError):
+                        os.kill(pid, heard.si_signo)
+            if time.monotonic() > warn_at and not self._agents and not self._said:
+                self._warn(f"after {LAUNCH_S:.0f} s torchrun has started no workers on this host. {_WHY_NOT}")
+        code = child.returncode
+        if not self._agents and not self._said and code >= 0:
+            self._warn(f"torchrun has started no workers on this host, so nothing was protected here. {_WHY_NOT}")
+        if self._agents_code is not None and (code < 0 or code == 1):
+            return self._agents_code
+        return code if code >= 0 else 128 - code
+
+    def _start(self, command: Sequence[str], mask: set[int | signal.Signals]) -> subprocess.Popen[bytes]:
+        env = bootstrap_env({**os.environ, RUN_VARIABLE: self._request.encode(), PTH_VARIABLE: ONPATH})
+        if store_ends_with_agent():  # the agent cannot see through this process
+            env[STORE_VARIABLE] = "1"
+        prctl = ctypes.CDLL(None).prctl
+
+        def in_child() -> None:
+            prctl(PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+        try:
+            return subprocess.Popen(command, env=env, close_fds=False, preexec_fn=in_child)  # noqa: PLW1509
+        except OSError as error:
+            advice = "give a program, such as torchrun, python or bash, and then its arguments"
+            raise ConfigError(f"the command {command[0]!r} cannot be started: {error.strerror}; {advice}") from error
+
+    def _warn(self, text: str) -> None:
+        if text not in self._said:
+            self._said.add(text)
+            say(f"lmres: {text}")
+
+    def _serve(self, listener: socket.socket) -> None:
+        while True:
+            connection, _ = listener.accept()
+            with connection, contextlib.suppress(OSError):  # of another user, or of a process that has ended
+                connection.settimeout(WAIT_S)
+                sender = read_process(peer_pid(connection))
+                kind, _, text = connection.recv(MESSAGE_BYTES).decode(errors="replace").partition(" ")
+                connection.send(self._answer(kind, text, sender).encode())
+
+    def _answer(self, kind: str, text: str, sender: Process | None) -> str:
+        match kind:
+            case "launch" if sender is not None:
+                self._agents, self._agents_code = [*self._agents, sender], None
+                self._programs += [text] * (text not in self._programs)
+                return str(self._programs.index(text))
+            case "run" if sender is not None:
+                self._runs[sender] = text
+            case "exit" if text.isdecimal() and int(text):
+                self._agents_code = int(text)
+            case "bypass":
+                self._warn(text)
+            case "where":
+                return next((run for agent, run in reversed(self._runs.items()) if still_alive(agent)), "")
+        return ""
