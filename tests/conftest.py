@@ -13,7 +13,7 @@ from tests.check import parts
 from tests.contract.resume_kit import Nursery
 from tests.device.needs import why_skipped
 
-pytest.register_assert_rewrite("tests.e2e.running", "tests.stored.kit", "tests.stories.story")
+pytest.register_assert_rewrite("tests.e2e.prefixed", "tests.e2e.running", "tests.stored.kit", "tests.stories.story")
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -68,6 +68,8 @@ NEEDS = {
     "e2e/test_network.py::test_a_standby_with_a_wrong_product_is_not_used": "agents",
     "e2e/test_network.py::test_a_rank_that_leaves_early_is_no_network_error": "agents",
     "e2e/test_padded.py::test_a_small_llama": "frameworks",
+    "e2e/test_prefix.py::test_accelerate_keeps_its_configuration": "frameworks",
+    "e2e/test_prefix.py::test_slurm_loses_its_first_node": "slurm",
     "e2e/test_quorum.py::test_only_one_side_of_a_divided_network_goes_on": "namespaces",
     "e2e/test_quorum_meshes.py::test_torchtitan_goes_on_without_a_replica": "frameworks",
     "e2e/test_quorum_resume.py::test_a_trainer_comes_back_with_its_own_data": "frameworks",

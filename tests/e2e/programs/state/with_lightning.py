@@ -85,8 +85,8 @@ def main():
         accelerator="cpu",
         strategy="ddp",
         plugins=[SLURMEnvironment()] if "--requeue" in sys.argv else None,
-        devices=int(os.environ["LOCAL_WORLD_SIZE"]),
-        num_nodes=int(os.environ["GROUP_WORLD_SIZE"]),
+        devices=int(os.environ.get("LOCAL_WORLD_SIZE") or os.environ["SLURM_NTASKS_PER_NODE"]),
+        num_nodes=int(os.environ.get("GROUP_WORLD_SIZE") or os.environ["SLURM_NNODES"]),
         max_epochs=2 if is_wide else 5,
         precision="bf16-mixed" if "--bf16" in sys.argv else "32-true",
         accumulate_grad_batches=2,
@@ -98,6 +98,7 @@ def main():
         enable_progress_bar=is_long,
         limit_val_batches=0 if "--no-validation" in sys.argv else 2,
     )
+    os.environ.setdefault("RANK", str(trainer.global_rank))  # for the lines that it prints; srun sets none
     model = Model()
     rows = Rows(176 if is_wide else 80 if is_long else 64)
     trainer.fit(model, DataLoader(rows, 4, shuffle=True), DataLoader(Rows(16), 4))
