@@ -11,24 +11,18 @@
 set -uo pipefail
 
 STANDBYS=${STANDBYS:-1} # how many of the nodes wait
-mapfile -t hosts < <(scontrol show hostnames "$SLURM_JOB_NODELIST")
-FIRST=${hosts[0]}
-SECRET=$PWD/.lmres-secret # only processes that can read it take part
-STORE=tcp ENDPOINT=$FIRST:29400
-# With etcd on the nodes, the run survives the loss of any of them, also of the first. Then each needs a log of its own:
-# STORE=etcd ENDPOINT="${hosts[0]}:29400;${hosts[1]}:29400;${hosts[2]}:29400"
-# export SLURM_STDOUTMODE=%x-%j-%N.log SLURM_OPEN_MODE=append
+FIRST=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | head -n 1)
+# This script runs on the first node, so after its loss the job must be requeued anyway. To train on with etcd instead,
+# replace the next line with: export SLURM_STDOUTMODE=%x-%j-%N.log SLURM_OPEN_MODE=append
+export PET_RDZV_CONF=store_type=tcp
 
 # shellcheck disable=SC2317 # srun calls it
 agent() { # runs on every node
     local code ending=
-    trap 'ending=yes' USR1 TERM # the signal is for torchrun; this shell still has to write down the exit code
+    trap 'ending=yes' USR1 TERM # the signal is for lmres; this shell still has to write down the exit code
     while
-        torchrun --nnodes="$((SLURM_JOB_NUM_NODES - STANDBYS)):$SLURM_JOB_NUM_NODES" \
-            --nproc-per-node="${SLURM_GPUS_ON_NODE:-1}" --max-restarts=10 \
-            --rdzv-backend=lm_resiliency --rdzv-endpoint="$ENDPOINT" --rdzv-id="$SLURM_JOB_ID" \
-            --rdzv-conf="store_type=$STORE,secret_file=$SECRET,lm_resiliency_worker_config=policy.yaml" \
-            train.py "$@"
+        lmres run --id="${RUN:-$SLURM_JOB_ID}" --policy=policy.yaml --standbys="$STANDBYS" \
+            --nproc-per-node="${SLURM_GPUS_ON_NODE:-1}" -- python train.py "$@"
         code=$?
         ((code > 128)) && [[ ! $ending ]] # it was killed: start it again, as a standby
     do sleep 5; done
@@ -66,8 +60,7 @@ finish() { # decides by the exit codes of the agents; returns 0 if the run succe
 
 ENDED=$PWD/ended/$SLURM_JOB_ID/${SLURM_RESTART_COUNT:-0} # one file for each node, with the exit code of its agent
 mkdir -p "$ENDED"
-[[ -e $SECRET ]] || lmres secret "$SECRET" >/dev/null
-export STANDBYS FIRST SECRET STORE ENDPOINT ENDED
+export STANDBYS FIRST ENDED
 export -f agent ended finish
 srun --no-kill --kill-on-bad-exit=0 --wait=0 --cpus-per-task="${SLURM_CPUS_PER_TASK:-1}" bash -c 'agent "$@"' agent "$@" &
 step=$!

@@ -22,7 +22,7 @@ from lmres.observer.status import NodeStatus, ReplicaStatus, RunStatus
 from lmres.policy.messages import listed
 from lmres.rendezvous.protocol.plan import some_names
 from lmres.rendezvous.protocol.records import VaultSummary
-from lmres.system.words import counted
+from lmres.system.words import counted, first_few
 
 HELP = "show the state of a run and of each node"
 MAX_LISTED = 10
@@ -173,6 +173,8 @@ def _node_lines(value: RunStatus, width: int) -> list[str]:
         lines += ["", *wrap(f"kernels differ: {kernels}", width=width)]
     if value.state in OVER:  # no worker starts again, and no vault keeps a state
         return lines
+    if pids := [f"{' '.join(map(str, n.worker_pids))} ({n.node_id})" for n in there if n.worker_pids]:
+        lines += ["", *wrap(f"pids of the workers: {first_few(pids, 4)}", width=width)]
     warm, wanted = {n.node_id: n.warm_workers for n in there if n.warm_workers is not None}, value.local_world_size
     is_wrapped = any(n.role == "active" and n.warm_workers is None for n in there)  # a standby cannot know that
     if warm and wanted is not None and not is_wrapped:

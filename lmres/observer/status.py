@@ -78,6 +78,7 @@ class NodeStatus:
     address: str
     pulse_port: int = 0
     pid: int = 0
+    worker_pids: tuple[int, ...] = ()
     clock_ahead_s: float | None = None
     heartbeat_age_s: float | None = None
     heartbeat_moved: bool | None = None
@@ -388,6 +389,7 @@ def _node(member: Member, snapshot: RunSnapshot, heartbeat: LeaseAge | None, siz
         heartbeat_age_s=heartbeat.age_s if heartbeat is not None else None,
         heartbeat_moved=heartbeat.moved if heartbeat is not None else None,
         step=current_step(own, member.node_id, lease.step) if lease is not None and role.name == "active" else None,
+        worker_pids=(lease.worker_pids or ()) if lease is not None and role.name == "active" else (),
         warm_workers=lease.warm if lease is not None else None,
         state=lease.keeping if lease is not None else None,
         strikes=sum(s.node_id == member.node_id for s in plan.strikes) if plan is not None else 0,

@@ -38,7 +38,7 @@ def _given(
     endpoint = "" if config.rdzv_endpoint in _NO_ENDPOINT else config.rdzv_endpoint
     is_made_up = not endpoint and _UUID.fullmatch(config.run_id) is not None
     is_static, leaves_nodes_open, rank = config.rdzv_backend == "static", False, config.rdzv_configs.get("rank")
-    if args is not None and "accelerate" in sys.modules:  # its configuration always has the machines and their ranks
+    if args is not None and "accelerate.commands" in sys.modules:  # it always names the machines and their ranks
         rank = args.node_rank
     elif args is not None:
         is_bare = request.is_worker or is_made_up or (is_static and not endpoint)

@@ -85,7 +85,8 @@ def check_one_task(env: Mapping[str, str]) -> None:
     found = {"mpirun": env.get("OMPI_COMM_WORLD_LOCAL_SIZE") or env.get("MPI_LOCALNRANKS") or ""}
     if _is_task_of_srun(env):
         names = ("SLURM_STEP_TASKS_PER_NODE", "SLURM_TASKS_PER_NODE", "SLURM_NTASKS_PER_NODE")
-        found["srun"] = next(filter(None, map(env.get, names)), "")
+        least = int(rank) + 1 if (rank := env.get("SLURM_LOCALID", "")).isdecimal() else 1
+        found["srun"] = next(filter(None, map(env.get, names)), str(least))
     for launcher, counts in found.items():
         tasks = max(map(int, re.findall(r"(?:^|,)(\d{1,9})", counts)), default=1)  # such as 8(x2),4
         if tasks > 1:

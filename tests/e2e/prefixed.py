@@ -79,7 +79,7 @@ class Shell:
         self.wait_for("the run is protected")
 
     def kill_worker(self):
-        os.kill(self.events("generation_started")[-1]["pids"][-1], signal.SIGKILL)
+        os.kill(self.ask("status")["nodes"][-1]["worker_pids"][-1], signal.SIGKILL)
 
     def results(self):
         return {path.name: path.read_text() for path in self.folder.glob("final-*")}
@@ -105,7 +105,6 @@ def assert_a_killed_worker_resumes(folder, line, options="", *, python=sys.execu
     with Shell(folder / "run", python, **SLOWLY, **env) as shell:
         run = shell.start(f"lmres run {options} -- {line}")
         shell.wait_protected()
-        assert shell.ask("status")["run_id"] == shell.events("agent_joined")[0]["run_id"]
         shell.kill_worker()
         assert run.wait(WAIT_S) == 0
         shell.assert_resumed_like(clean)

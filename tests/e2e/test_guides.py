@@ -1,6 +1,6 @@
 """The guides of the manual: the blocks that a page marks as ``bash`` are pasted into one shell, in their order.
 
-Where the page tells its reader to wait, the test waits. It changes only the port, so that guides can run side by side.
+Where the page tells its reader to wait, the test waits.
 """
 
 import contextlib
@@ -16,7 +16,6 @@ from typing import Any
 import pytest
 from safetensors import safe_open
 
-from lmres.drill.cluster import free_port
 from lmres.rendezvous.event_table import COMMON_FIELDS, EVENTS
 from tests.e2e.cluster import wait_until
 from tests.e2e.frameworks import PYTHON
@@ -53,12 +52,13 @@ class Reader:
         return self.type(self.blocks.pop(0))
 
     def ask(self, command: str) -> Any:
-        return json.loads(self.type(f"lmres {command} --json"))
+        on = "on " * (self.folder.name == "lmres-slurm")  # the guide's function for a command on a node
+        return json.loads(self.type(f"{on}lmres {command} --json"))
 
     def events(self, name: str) -> list[dict[str, Any]]:
         """Return these events of all agents, the oldest first."""
         # Not a search of all folders: it fails when an agent removes one meanwhile.
-        paths = [*self.folder.glob("state/events.jsonl"), *self.home.glob("lmres-*/events.jsonl")]
+        paths = self.home.glob("lmres-*/events.jsonl")
         lines = (line for path in paths for line in path.read_text().split("\n")[:-1])
         return sorted((e for e in map(json.loads, lines) if e["event"] == name), key=lambda event: event["time"])
 
@@ -91,7 +91,7 @@ def reading(
         (programs / name).chmod(0o755)
     env = {**os.environ, "HOME": str(home), "TMPDIR": str(home), "PATH": f"{programs}:{os.environ['PATH']}", **more}
     env |= {"HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1"}
-    env.pop("XDG_RUNTIME_DIR", None)
+    env["XDG_RUNTIME_DIR"] = str(home)  # so lmres finds no run of another test
     command = [*prefix, "bash", "-e", "-o", "pipefail"]
     with subprocess.Popen(
         command, cwd=ROOT, env=env, stdin=subprocess.PIPE, text=True, start_new_session=True
@@ -114,7 +114,7 @@ def reading(
 
 def follow(guide: str, home: Path, python: Path, changes: Mapping[str, str]) -> list[str]:
     """Follow a guide for one host. Return the names of the exported tensors."""
-    with reading(guide, home, python, {":29400": f":{free_port()}", **changes}) as reader:
+    with reading(guide, home, python, changes) as reader:
         reader.paste()
         reader.wait_for("checkpoint_captured")
         safe = reader.wait_restorable(3)
@@ -129,7 +129,7 @@ def follow(guide: str, home: Path, python: Path, changes: Mapping[str, str]) -> 
         assert reader.events("resume_degraded") == []
 
         reader.paste()
-        assert reader.type("wait $! || echo $?") == "1\n", "the exit code of torchrun after lmres stop"
+        assert reader.type("wait $! || echo $?") == "1\n", "the exit code after lmres stop"
         kept = max(reader.ask("checkpoints verify checkpoints")["steps"], key=lambda each: each["step"])
         assert kept["step"] > plan["recovery_step"]
         return reader.exported()

@@ -6,7 +6,6 @@ The versions are those of ``constraints.txt``. With ``UNPINNED=1``, pip chooses 
 import os
 import re
 import shutil
-import signal
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -15,14 +14,11 @@ from pathlib import Path
 import pytest
 
 from lmres import __version__
-from lmres.drill.cluster import Cluster, free_port
 from tests.distributions import ROOT, build, copy_source
-from tests.e2e.cluster import PROGRAM
+from tests.e2e.prefixed import WAIT_S, Shell
 
 pytestmark = pytest.mark.timeout(3600)
 INSTALL_S = 2400
-START_S = 300
-"""The first import of a new torch may have to compile it."""
 
 
 def run(*command: str | Path, cwd: Path) -> str:
@@ -41,20 +37,11 @@ def environment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     shutil.rmtree(folder)
 
 
-def first_example(node: str, port: int) -> str:
-    """Return the README's commands after the installation, changed as it says for one host."""
+def first_example() -> str:
+    """Return the README's command after the installation."""
     blocks = re.findall(r"^```\n(.*?)^```", (ROOT / "README.md").read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL)
-    install, script = next(block for block in blocks if "\ntorchrun " in block).split("\n", 1)
-    assert install.startswith("pip install ")
-    for old, new in {
-        "--nproc-per-node=8": "--nproc-per-node=1",
-        "host0:29400": f"127.0.0.1:{port}",
-        "=policy.yaml": f"=policy.yaml,node_id={node},state_dir=state",
-        "\ntorchrun": "\nexec torchrun",
-    }.items():
-        assert old in script
-        script = script.replace(old, new)
-    return script
+    _, command = next(block for block in blocks if block.startswith("pip install ")).splitlines()
+    return command.replace("examples/", f"{ROOT}/examples/")
 
 
 @pytest.mark.parametrize("way", ["wheel", "git"])
@@ -74,20 +61,12 @@ def test_the_first_example_recovers_from_a_kill(
     shutil.rmtree(source)
     assert run(programs / "lmres", "--version", cwd=tmp_path).split() == ["lmres", __version__]
 
-    stop, port = tmp_path / "stop", free_port()
-    env = {"PATH": f"{programs}:{os.environ['PATH']}", "STEPS": "1000000", "STOP_FILE": str(stop)}
-    with Cluster(tmp_path / "run", env=env) as agents:
-        for name in "ab":
-            (agents.folder / name).mkdir()
-            shutil.copy(PROGRAM, agents.folder / name / "train.py")
-            agents.run(name, ["bash", "-ec", f"cd '{agents.folder / name}'\n{first_example(name, port)}"])
-        a, b = agents.nodes.values()
-        for node in (a, b):
-            node.wait_event("checkpoint_captured", START_S)
-        a.wait_event("checkpoint_verified", START_S)
-        os.kill(b.worker_pids(1)[0], signal.SIGKILL)
-        for node in (a, b):
-            assert node.wait_event("recovery_completed", START_S, generation=2)["exact"]
-            assert node.events("checkpoint_restored", generation=2)[0]["step"] > 0
-        stop.touch()
-        assert [a.wait_exit(), b.wait_exit()] == [0, 0]
+    with Shell(tmp_path / "run", programs / "python") as shell:
+        shell.env["PATH"] = f"{programs}:{os.environ['PATH']}"
+        started = shell.start(first_example())
+        shell.wait_protected()
+        shell.kill_worker()
+        shell.wait_for("level exact")
+        assert shell.ask("incidents")["incidents"][0]["result"] == "recovered"
+        shell.ask("stop")
+        assert started.wait(WAIT_S) == 1

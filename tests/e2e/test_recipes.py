@@ -49,7 +49,7 @@ def workers(folder: Path) -> dict[str, int]:
     found = {}
     for path in folder.glob("lmres-*/events.jsonl"):
         events = map(json.loads, path.read_text().splitlines())
-        found |= {e["node_id"].split("-")[0]: e["pids"][0] for e in events if e["event"] == "generation_started"}
+        found |= {e["node_id"]: e["pids"][0] for e in events if e["event"] == "generation_started"}
     return found
 
 
@@ -62,11 +62,11 @@ def submit(cluster: Slurm, folder: Path, *options: str, standbys: int = 0, **mor
     return job
 
 
-def refuses_a_stranger(net: Hosts, first: str, run: str, folder: Path) -> None:
+def refuses_a_stranger(net: Hosts, first: str, run: str, folder: Path, port: int = 29400) -> None:
     """Start an agent without the secret beside the run whose store is on the host ``first``."""
     command = [*net.prefix(next(name for name in net.names if name != first)), sys.executable, "-m"]
     command += ["torch.distributed.run", "--nnodes=1:8", "--rdzv-backend=lm_resiliency", f"--rdzv-id={run}"]
-    command += [f"--rdzv-endpoint={net.address(first)}:29400", f"--rdzv-conf=state_dir={folder}/stranger"]
+    command += [f"--rdzv-endpoint={net.address(first)}:{port}", f"--rdzv-conf=state_dir={folder}/stranger"]
     done = subprocess.run([*command, "--no-python", "true"], capture_output=True, text=True, timeout=90, check=False)
     assert done.returncode == 64 and "was given no secret_file" in done.stderr, done.stderr
 
@@ -182,7 +182,7 @@ def test_slurm_requeues_a_job_that_can_continue(tmp_path: Path) -> None:
 
         wait_until("three steps", lambda: steps(log())[2:], START_S)
         first = cluster.ask("squeue", "-h", "-j", job, "-o", "%B")
-        refuses_a_stranger(cluster.hosts, first, job, tmp_path)
+        refuses_a_stranger(cluster.hosts, first, job, tmp_path, 20_000 + 2 * int(job))
         sick, pid = next(iter(workers(trains).items()))
         os.kill(pid, signal.SIGKILL)
         ended = trains / "ended" / job / "0" / sick
@@ -212,7 +212,7 @@ def test_three_jobs_with_a_time_limit_end_like_one(
         monkeypatch.setenv(name, value)
     folder, (program, *options) = project(tmp_path / "project", "slurm"), command.split()
     shutil.copy(PROGRAMS / "state" / program, folder / "train.py")
-    script = (folder / "train.sbatch").read_text().replace("torchrun --", f"{PYTHON} -m torch.distributed.run --")
+    script = (folder / "train.sbatch").read_text().replace("-- python ", f"-- {PYTHON} ")
     (folder / "train.sbatch").write_text(script.replace('train.py "$@"', f"train.py {folder} {' '.join(options)}"))
     with (folder / "policy.yaml").open("a") as policy:
         policy.write(COLD)

@@ -27,6 +27,7 @@ from lmres.observer.requests import NotEnded, hold_node, stop_run, wait_for_end
 from lmres.observer.run import LeaseEntry, run_policy, run_state
 from lmres.observer.status import LeaseAge
 from lmres.policy.schema import Policy, Recovery
+from lmres.prefix.reports import LocalRun, own_folders
 from lmres.rendezvous.protocol.plan import ExceptionInfo, Plan, Quarantined, Strike
 from lmres.rendezvous.protocol.records import (
     Done,
@@ -50,10 +51,24 @@ Captured = pytest.CaptureFixture[str]
 # -- which run --------------------------------------------------------------------------------------------------------
 
 
-def select(*argv: str, **env: str) -> RunAddress:
+def select(*argv: str, local: tuple[LocalRun, ...] = (), **env: str) -> RunAddress:
     parser = argparse.ArgumentParser()
     add_run_options(parser)
-    return select_run(parser.parse_args(argv), env)
+    with patch("lmres.cli.run_selection.local_runs", return_value=list(local)):  # not those of other tests
+        return select_run(parser.parse_args(argv), env)
+
+
+def test_a_run_of_this_host_needs_no_options() -> None:
+    runtime, _, temporary = own_folders()
+    here = LocalRun("a:1;b:1;c:1", "here", {"store_type": "etcd"}, own_folders())
+    one, two = (LocalRun("h:1", name, {}, [runtime, "/elsewhere", temporary]) for name in ("one", "two"))
+    assert select(local=(one, one)) == RunAddress("h:1", "one")
+    assert select(local=(one, here, two)) == select("--rdzv-endpoint=b:1", local=(here,))
+    assert select(local=(here,)).store.type == "etcd"
+    assert select("--rdzv-id=two", local=(one, here, two)) == RunAddress("h:1", "two")
+    assert select("--rdzv-endpoint=other:1", local=(here,)) == RunAddress("other:1", "none")
+    with pytest.raises(ConfigError, match="several runs: one, two; choose one with --rdzv-id"):
+        select(local=(one, two))
 
 
 @pytest.fixture

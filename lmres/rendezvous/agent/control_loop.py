@@ -314,6 +314,7 @@ class ControlLoop:
                 trail=self._trail,
                 participation=self._reporter.recoveries.participation,
                 facts=workers.shown_facts or None,
+                worker_pids=tuple(worker.pid for worker in workers.current) or None,
             ),
             facts=(
                 *workers.facts,

@@ -457,6 +457,7 @@ class Lease:
     trail: tuple[Point, ...] = ()
     facts: dict[str, str] | None = None
     """What the workers report for ``lmres status`` (``lmres.link.messages.WorkerFact``)."""
+    worker_pids: tuple[int, ...] | None = None
 
 
 @stored("reg/gone/{node_id}")

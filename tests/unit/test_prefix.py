@@ -1,0 +1,135 @@
+"""What ``lmres run`` chooses, as its ``--dry-run`` prints it, and what it refuses."""
+
+import os
+import shlex
+from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import patch
+
+import pytest
+from torch.distributed.run import get_args_parser, parse_min_max_nnodes
+
+from lmres.cli.main import main
+from lmres.prefix.choice import share_secret
+from lmres.prefix.scheduler import expand
+from lmres.rendezvous.options import parse_options, split_conf
+from lmres.rendezvous.workers.task_variables import task_variables
+from lmres.rendezvous.workers.warm_fit import LAUNCH_VARIABLES
+
+SRUN = "SLURM_JOB_ID=4012 SLURM_STEP_NODELIST=g[08-11] SLURM_NODEID=1 SLURMD_NODENAME=g09 SLURM_TASKS_PER_NODE=1(x4)"
+BATCH = "SLURM_JOB_ID=7 SLURM_JOB_NODELIST=g[1-2] SLURM_PROCID=0 ENVIRONMENT=BATCH SLURM_TASKS_PER_NODE=8(x2)"
+KUBEFLOW = "PET_NNODES=4 PET_NODE_RANK=2 PET_MASTER_ADDR=j-node-0-0.j PET_MASTER_PORT=29500"
+SKYPILOT = "SKYPILOT_NODE_IPS='10.0.0.1\n10.0.0.2' SKYPILOT_NODE_RANK=1 SKYPILOT_TASK_ID=sky-1"
+WORKER = "--nproc-per-node=8 -- train.py"
+
+
+@pytest.fixture
+def typed(tmp_path, monkeypatch, capsys):
+    """Return a function that runs a line with variables before it. ``ETCD=1`` installs etcd."""
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "train.py").touch()
+    (tmp_path / "etcd").touch(0o755)
+
+    def run(variables, line):
+        env = dict(each.split("=", 1) for each in shlex.split(variables))
+        env |= {"PATH": str(tmp_path) if "ETCD" in env else "/none", "HOME": str(tmp_path), "OMP_NUM_THREADS": "1"}
+        with patch.dict(os.environ, env, clear=True):
+            code = main(["run", "--dry-run", *shlex.split(line)])
+        return code, *capsys.readouterr()
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("variables", "line", "expected"),
+    [
+        ("", "-- torchrun --standalone t.py", "--nnodes=1:1 --rdzv-endpoint=127.0.0.1: --max-restarts=100 =default"),
+        ("", "-- torchrun --max_restarts 3 --tee 3 --role r -m t -x", "--max-restarts=3 --tee=3 --role=r --module"),
+        ("", "--id x -- torchrun --nnodes 2 --master_addr h --rdzv_id y t.py", "=2:2 endpoint=h:29500 --rdzv-id=x"),
+        ("", "--standbys 1 -- torchrun --nnodes=3 --node-rank=2 --master-addr=h t.py", "=2:3 --node-rank=2 -id=t"),
+        ("ETCD=1", "-- torchrun --nnodes=3 --master-addr=h t.py", "endpoint=h:29500"),
+        ("", "-- torchrun --nnodes=3 '--rdzv-endpoint=a:1;b:1;c:1' t.py", "store_type=etcd"),
+        ("", "-- torchrun --rdzv-backend=c10d --rdzv-conf=last_call_timeout=5,join_timeout=9 t.py", "join_timeout=9"),
+        ("PET_NNODES=3 PET_RDZV_ENDPOINT=h:1", f"--standbys 1 {WORKER}", "=2:3 endpoint=h:1 slot_variables=true"),
+        (SRUN, f"--standbys 1 {WORKER}", "=3:4 --nproc-per-node=8 endpoint=g08:20024 -id=4012 node_id=g09"),
+        (f"{SRUN} ETCD=1", WORKER, "=4:4 g08:20024;g09:20024;g10:20024 store_type=etcd"),
+        (f"{SRUN} ETCD=1 PET_RDZV_CONF=store_type=tcp", WORKER, "endpoint=g08:20024 store_type=tcp"),
+        (f"{SRUN} ETCD=1", "-- torchrun --nnodes=4 --master-addr=g08.a.b --master-port=9 t.py", "g08:9;g09:9;g10:9"),
+        (SRUN, "-- torchrun t.py", "=4:4 endpoint=g08:20024"),
+        (SRUN, "-- torchrun --standalone t.py", "=1:1 endpoint=127.0.0.1: -id=4012-1"),
+        (SRUN, "--standbys 1 -- torchrun --rdzv-backend=c10d --rdzv-endpoint=localhost:0 t.py", "=3:4 =g08:20024"),
+        (SRUN, "--standbys 1 -- torchrun --nnodes=3 --master-addr=g08 t.py", "=3:4 =g08:29500"),
+        (SRUN, "-- torchrun --nnodes=2:6 --rdzv-backend=c10d --rdzv-endpoint=g08:1 t.py", "=4:6"),
+        (SRUN, f"--checkpoints ck {WORKER}", "/ck,slot_variables /ck/.lmres-secret-"),
+        (BATCH, WORKER, "=1:1 endpoint=127.0.0.1: -id=7"),
+        (KUBEFLOW, f"--standbys 1 {WORKER}", "=3:4 --node-rank=2 endpoint=j-node-0-0.j:29500 -id=j-node-0-0.j"),
+        (f"{KUBEFLOW} ETCD=1", "-- torchrun t.py", "j-node-0-0.j:29500;j-node-0-1.j:29500;j-node-0-2.j:29500"),
+        (SKYPILOT, WORKER, "=2:2 endpoint=10.0.0.1:29400 -id=sky-1"),
+    ],
+)
+def test_the_printed_command_has_the_choices_and_is_accepted(typed, tmp_path, variables, line, expected):
+    code, command, chosen = typed(variables, line)
+    assert code == 0 and [each for each in expected.split() if each not in command] == [], command + chosen
+    args = get_args_parser().parse_args(shlex.split(command)[1:])
+    least, most = parse_min_max_nnodes(args.nnodes)
+    where = {"endpoint": args.rdzv_endpoint, "run_id": args.rdzv_id, "local_addr": None}
+    assert parse_options(min_nodes=least, max_nodes=most, config=split_conf(args.rdzv_conf), **where).policy_path
+    assert args.rdzv_backend == "lm_resiliency" and not args.standalone
+    assert chosen.count("lmres run: ") == 1 and not (tmp_path / "ck").exists()
+
+
+def test_only_the_same_command_continues_from_a_directory(typed):
+    lines = (f"--checkpoints ck -- torchrun t.py --lr {rate}" for rate in (1, 1, 2))
+    first, again, other = (typed("", line)[2].split(",")[0] for line in lines)
+    assert first == again != other
+
+
+def test_the_words_of_a_worker_stay_its_own(typed):
+    words = ["--n", "3", "--", "a b", "--json"]
+    assert shlex.split(typed("", f"{WORKER} {shlex.join(words)}")[1])[-5:] == words
+
+
+@pytest.mark.parametrize(
+    ("variables", "line", "message"),
+    [
+        ("", "--", "no command"),
+        ("", "--standbys 1 -- torchrun --standalone t.py", "the job has 1 host"),
+        ("", "-- torchrun --nnodes=2 --rdzv-backend=c10d t.py", "names the first one"),
+        ("", "--checkpoints '' -- torchrun t.py", "--checkpoints: found nothing"),
+        ("", "--checkpoints $SCRATCH/ck -- torchrun t.py", "SCRATCH is not set"),
+        ("", "--policy missing.yaml -- torchrun t.py", "missing.yaml"),
+        ("", "--nproc-per-node=0 -- train.py", "from 1 to"),
+        ("", "--nproc-per-node=2 -- pyhton train.py", "'pyhton' was not found"),
+        ("", "--nproc-per-node=2 -- torchrun train.py", "leave out --nproc-per-node"),
+        ("", "--nproc-per-node=2 -- deepspeed train.py", "leave out deepspeed"),
+        (f"{SRUN} SLURM_STEP_TASKS_PER_NODE=1,8(x3)", WORKER, "srun --ntasks-per-node=1 lmres run --nproc-per-node=8"),
+        ("SLURM_JOB_ID=1 SLURM_PROCID=3 SLURM_LOCALID=3", WORKER, "srun --ntasks-per-node=1"),
+        ("OMPI_COMM_WORLD_LOCAL_SIZE=4", WORKER, "mpirun -N 1"),
+        (f"{SRUN} SLURM_STEP_NODELIST=g[1-", WORKER, "expected one such as"),
+        ("LMRES_GENERATION=1", WORKER, "below lmres already"),
+    ],
+)
+def test_what_is_refused(typed, variables, line, message):
+    code, command, error = typed(variables, line)
+    assert (code, command) == (64, "") and message in error
+
+
+def test_the_lists_of_slurm():
+    assert expand("a[09-10,3],b-1.x,r[1-2]n[0-1]") == ("a09", "a10", "a3", "b-1.x", "r1n0", "r1n1", "r2n0", "r2n1")
+
+
+def test_all_hosts_get_one_secret(tmp_path):
+    path = tmp_path / "new" / "secret"
+    with ThreadPoolExecutor(8) as hosts:
+        assert len(set(hosts.map(lambda _: share_secret(path) and path.read_text(), range(32)))) == 1
+    assert list(path.parent.iterdir()) == [path]
+    assert not share_secret(path / "below a file")
+
+
+def test_a_worker_gets_the_variables_of_its_slot():
+    torchs = {"RANK": "5", "LOCAL_RANK": "1", "WORLD_SIZE": "8", "LOCAL_WORLD_SIZE": "4", "GROUP_RANK": "1"}
+    torchs |= {"GROUP_WORLD_SIZE": "2", "SLURM_NODEID": "2", "SLURM_CPUS_PER_TASK": "96"}
+    found = task_variables(torchs | {"LMRES_SLOT_HOSTS": "a,c"})
+    names = "SLURM_PROCID SLURM_NODEID SLURM_NODELIST SLURM_TASKS_PER_NODE SLURM_CPUS_PER_TASK OMPI_COMM_WORLD_SIZE"
+    assert [found[name] for name in names.split()] == ["5", "1", "a,c", "4(x2)", "24", "8"]
+    assert found.keys() <= LAUNCH_VARIABLES, "or no worker would start warm"
+    assert task_variables(torchs) == {}
