@@ -93,7 +93,7 @@ def _as_worker(words: Sequence[str], workers: str) -> list[str]:
         raise ConfigError(f"with --nproc-per-node the command is the worker, but {name} is a launcher; {advice}")
     torchrun, found = [*_TORCHRUN, f"--nproc-per-node={workers}"], shutil.which(words[0])
     if found is None and words[0].endswith(".py") and Path(words[0]).is_file():
-        return [*torchrun, *words]
+        return [*torchrun, "--", *words]
     if found is None:
         raise ConfigError(f"the command {shown(words[0])} was not found; give a program, such as: python train.py")
     program = list(words[2 if words[1:2] == ["-u"] else 1 :])

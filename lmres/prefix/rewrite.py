@@ -117,5 +117,6 @@ def dry_run(request: Request, words: Sequence[str]) -> tuple[str, str]:
         for name, value in options.items()
         if value is not None
     ]
+    flags += ["--"] * request.is_worker  # or torchrun may take an argument of the program for an abbreviation
     command = shlex.join(["torchrun", *flags, args.training_script, *args.training_script_args])
     return choice.described(chosen, job, config.nproc_per_node), command
