@@ -12,6 +12,7 @@ set -uo pipefail
 
 STANDBYS=${STANDBYS:-1} # how many of the nodes wait
 FIRST=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | head -n 1)
+export PET_RDZV_ENDPOINT=$FIRST:29400
 # This script runs on the first node, so after its loss the job must be requeued anyway. To train on with etcd instead,
 # replace the next line with: export SLURM_STDOUTMODE=%x-%j-%N.log SLURM_OPEN_MODE=append
 export PET_RDZV_CONF=store_type=tcp
@@ -25,7 +26,10 @@ agent() { # runs on every node
             --nproc-per-node="${SLURM_GPUS_ON_NODE:-1}" -- python train.py "$@"
         code=$?
         ((code > 128)) && [[ ! $ending ]] # it was killed: start it again, as a standby
-    do sleep 5; done
+    do
+        sleep 5
+        [[ ! $ending ]] || break
+    done
     echo "$code" >"$ENDED/$SLURMD_NODENAME"
     # If you may drain nodes:
     # ((code != 69)) || scontrol update NodeName="$SLURMD_NODENAME" State=DRAIN Reason="lmres: workers failed here"

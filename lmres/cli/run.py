@@ -16,13 +16,13 @@ from lmres.link.environment import RUN_VARIABLE, launcher_in
 from lmres.policy.load import load_policy
 from lmres.policy.messages import shown
 from lmres.policy.paths import directory, escaped, local_path
+from lmres.prefix.hook import torchrun_for
 from lmres.prefix.reports import Request
 from lmres.prefix.scheduler import MAX_HOSTS, check_one_task
 from lmres.prefix.supervisor import Supervisor
 from lmres.rendezvous.options import encode_run_id
 
 HELP = "start a command, and protect the training that it launches; ends with the command's exit code"
-_TORCHRUN = (sys.executable, "-m", "torch.distributed.run")
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
@@ -91,13 +91,13 @@ def _as_worker(words: Sequence[str], workers: str) -> list[str]:
     if name := launcher_in(words)[0]:
         advice = "leave out --nproc-per-node" if name.startswith(("torch", "accelerate")) else f"leave out {name}"
         raise ConfigError(f"with --nproc-per-node the command is the worker, but {name} is a launcher; {advice}")
-    torchrun, found = [*_TORCHRUN, f"--nproc-per-node={workers}"], shutil.which(words[0])
+    option, found = f"--nproc-per-node={workers}", shutil.which(words[0])
     if found is None and words[0].endswith(".py") and Path(words[0]).is_file():
-        return [*torchrun, "--", *words]
+        return torchrun_for(words, option)
     if found is None:
         raise ConfigError(f"the command {shown(words[0])} was not found; give a program, such as: python train.py")
     program = list(words[2 if words[1:2] == ["-u"] else 1 :])
     if re.fullmatch(r"python[0-9.]*", Path(found).name) and program and not re.match("-(?!m$)", program[0]):
         os.environ["PYTHON_EXEC"] = str(Path(found).absolute())
-        return [*torchrun, *program[: program[0] == "-m"], "--", *program[program[0] == "-m" :]]
-    return [*torchrun, "--no-python", "--", *words]
+        return torchrun_for(program, option)
+    return torchrun_for(words, option, "--no-python")

@@ -14,6 +14,7 @@ from pathlib import Path
 import psutil
 
 from lmres.errors import ConfigError
+from lmres.gemini.files.layout import run_folder
 from lmres.policy.load import load_policy
 from lmres.policy.paths import directory
 from lmres.prefix.reports import Request
@@ -48,9 +49,9 @@ class Rendezvous:
     node_rank: int | None = None
 
 
-def choose(request: Request, given: Rendezvous, job: Job, program: Sequence[str], earlier: int = 0) -> Rendezvous:
-    """Return the rendezvous without its secret. ``program``: the worker's command. ``earlier``: how many other
-    programs this ``lmres run`` had launched before it first launched this one. Raises ConfigError."""
+def choose(request: Request, given: Rendezvous, job: Job, program: Sequence[str], *, is_first: bool) -> Rendezvous:
+    """Return the rendezvous without its secret. ``program``: the worker's command. ``is_first``: this ``lmres run`` has
+    launched no other program before. Raises ConfigError."""
     nodes = _nodes(request.standbys, given, job)
     conf = {key: value for key, value in given.conf.items() if key in KEYS or given.backend == BACKEND}
     if request.policy is not None or not conf.keys() & _POLICY_KEYS:
@@ -65,9 +66,10 @@ def choose(request: Request, given: Rendezvous, job: Job, program: Sequence[str]
         conf.setdefault("store_type", "etcd")
     if nodes[1] > 1 and (node_id := _node_id(given, job, endpoint)):
         conf.setdefault("node_id", node_id)
-    run_id = request.run_id or given.run_id or _run_id(job, program, nodes[1], keeps_files=bool(_directory(conf)))
-    if earlier and run_id != given.run_id:  # a second training must not continue the first
-        run_id += f"-{earlier + 1}"
+    is_named = given.backend == BACKEND or not given.run_id.isdecimal()  # scripts come with 101, or with $RANDOM
+    run_id = request.run_id or (given.run_id if is_named else "")
+    if not (run_id and is_first):
+        run_id = _run_id(run_id or job.name or given.run_id, job, program, nodes[1], keeps_files=bool(_directory(conf)))
     return Rendezvous(
         nodes=nodes,
         backend=BACKEND,
@@ -123,14 +125,15 @@ def _node_id(given: Rendezvous, job: Job, endpoint: str) -> str:
     return number and f"{default_node_id()[-100:]}-{number}"
 
 
-def _run_id(job: Job, program: Sequence[str], most: int, *, keeps_files: bool) -> str:
-    if job.name:
-        return job.name if most > 1 or job.count == 1 else f"{job.name}-{job.index}"  # each host has a run of its own
-    words = [word for word in program[1:] if word not in ("-u", "-m")] if program[1:2] == ["-u"] else program
-    name = Path(words[0]).name.removesuffix(".py") if words else "run"
-    if keeps_files:  # the same command continues, and another one does not
-        return f"{name}-{hashlib.sha256(os.fsencode(chr(0).join(words[1:]))).hexdigest()[:8]}"
-    return name if most > 1 else f"{name}-{os.getpid()}"
+def _run_id(name: str, job: Job, program: Sequence[str], most: int, *, keeps_files: bool) -> str:
+    """Return an id with which the same command continues from its files, and another command does not."""
+    words = [word for word in program[1:] if word not in ("-u", "-m")] if program[1:2] == ["-u"] else list(program)
+    if not name:
+        name = Path(words[0]).name.removesuffix(".py") + ("" if keeps_files or most > 1 else f"-{os.getpid()}")
+        words += [str(Path.cwd())] * (most == 1)
+    elif most == 1 < job.count:  # each host has a run of its own
+        name += f"-{job.index}"
+    return f"{name}-{hashlib.sha256(os.fsencode(chr(0).join(words))).hexdigest()[:8]}" if keeps_files else name
 
 
 def _directory(conf: Mapping[str, str]) -> str | None:
@@ -141,8 +144,7 @@ def _directory(conf: Mapping[str, str]) -> str | None:
 
 def place_of_secret(chosen: Rendezvous, job: Job) -> Path | None:
     """Return a file that all hosts of the run can read. None: there is none, or none is needed."""
-    is_one_host = chosen.nodes == (1, 1) or means_loopback(chosen.endpoint.rpartition(":")[0])
-    if is_one_host or "secret_file" in chosen.conf:
+    if chosen.nodes == (1, 1) or "secret_file" in chosen.conf:
         return None
     name, folder = f".lmres-secret-{os.geteuid()}", _directory(chosen.conf)
     if folder and not is_url(folder):
@@ -170,7 +172,7 @@ def share_secret(path: Path) -> bool:
 def described(chosen: Rendezvous, job: Job, workers: int) -> str:
     """Return what was chosen, in one line."""
     assert chosen.nodes is not None
-    (least, most), conf = chosen.nodes, chosen.conf
+    (least, most), conf, folder = chosen.nodes, chosen.conf, _directory(chosen.conf)
     policy = next(conf[key] for key in sorted(_POLICY_KEYS) if key in conf)
     parts = (
         f"run {chosen.run_id}{f' of {job.scheduler}' * bool(job.scheduler)}",
@@ -178,8 +180,19 @@ def described(chosen: Rendezvous, job: Job, workers: int) -> str:
         counted(most - least, "standby"),
         f"store {conf.get('store_type', 'tcp')} at {chosen.endpoint}",
         f"policy {policy}",
-        f"checkpoints in {folder}" if (folder := _directory(conf)) else "no checkpoint directory",
+        f"checkpoints in {folder}" if folder else "no checkpoint directory",
         counted(chosen.restarts, "restart"),
         f"secret {conf['secret_file']}" if "secret_file" in conf else "no secret",
     )
-    return ", ".join(parts)
+    return ", ".join(parts) + _passed_over(folder, chosen.run_id)
+
+
+def _passed_over(folder: str | None, run_id: str) -> str:
+    """Return a sentence if the directory has checkpoints, but none of this run."""
+    if not folder or is_url(folder):
+        return ""
+    with contextlib.suppress(OSError):  # the agent reports a directory that cannot be used
+        has_own = any(run_folder(Path(folder), each).exists() for each in (run_id, f"{run_id}.0"))  # or a replica's
+        if not has_own and any(Path(folder).glob("*/step-*-g*")):
+            return ". It begins at step 0. To continue a run that 'lmres checkpoints list' shows there, give its --id"
+    return ""

@@ -5,13 +5,19 @@ from __future__ import annotations
 import functools
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from types import ModuleType
+from typing import TYPE_CHECKING
 
 from lmres.adapters.interpose.imports import when_imported
+from lmres.link.environment import ALONE_VARIABLE, launcher_in
 from lmres.prefix.reports import Request, report
 from lmres.system.log_output import say
 
+if TYPE_CHECKING:
+    import subprocess
+
+SAVE_S = 600.0
 _UNPROTECTED = "the training may run without protection"
 _ADVICE = {
     "llamafactory": "set FORCE_TORCHRUN=1, so that LLaMA-Factory uses torchrun",
@@ -26,6 +32,7 @@ def install() -> None:
     when_imported("torch.distributed.launcher.api", functools.partial(_rewrite_launches, request), _UNPROTECTED)
     when_imported("torch.optim.optimizer", functools.partial(_notice_training, request), _UNPROTECTED)
     when_imported("accelerate.utils.launch", _use_torchrun_for_one, _UNPROTECTED)
+    when_imported("subprocess", _let_agents_save, "Ctrl-C may lose the newest steps")
 
 
 def _rewrite_launches(request: Request, api: ModuleType) -> None:
@@ -61,13 +68,33 @@ def _notice_training(request: Request, module: ModuleType) -> None:
 
 
 def _use_torchrun_for_one(module: ModuleType) -> None:
-    """accelerate starts a single process by itself. Put torchrun before it."""
+    """``accelerate launch`` starts a single process by itself, and kills it 5 s after a signal. Become torchrun."""
     theirs: Callable[[object], tuple[list[str], dict[str, str]]] = module.prepare_simple_launcher_cmd_env
 
     def prepare(args: object) -> tuple[list[str], dict[str, str]]:
         command, env = theirs(args)
         if command[0] == sys.executable and getattr(args, "num_machines", 1) == 1:
-            command = [sys.executable, "-m", "torch.distributed.run", "--standalone", *command[1:]]
+            sys.stdout.flush()
+            os.execve(sys.executable, torchrun_for(command[1:], "--standalone"), env | {ALONE_VARIABLE: "1"})
         return command, env
 
     module.prepare_simple_launcher_cmd_env = prepare  # type: ignore[attr-defined]
+
+
+def torchrun_for(words: Sequence[str], *options: str) -> list[str]:
+    """Return the command that starts ``python WORDS`` as workers. After ``--``, torchrun leaves the words alone."""
+    at = int(words[0] == "-m")
+    return [sys.executable, "-m", "torch.distributed.run", *options, *words[:at], "--", *words[at:]]
+
+
+def _let_agents_save(module: ModuleType) -> None:
+    """After Ctrl-C, ``subprocess.run`` kills its child within 0.25 s. An agent ends by itself, when it has saved."""
+    theirs = module.Popen.__init__
+
+    @functools.wraps(theirs)
+    def start(self: subprocess.Popen[bytes], *args: object, **kwargs: object) -> None:
+        theirs(self, *args, **kwargs)
+        if isinstance(self.args, (list, tuple)) and launcher_in(list(map(str, self.args)))[0]:
+            self._sigint_wait_secs = SAVE_S  # type: ignore[attr-defined]
+
+    module.Popen.__init__ = start

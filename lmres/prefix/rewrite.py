@@ -35,7 +35,8 @@ def _given(
     request: Request, config: LaunchConfig, args: argparse.Namespace | None, words: Sequence[str]
 ) -> choice.Rendezvous:
     """Return what the command asks for. ``args``: torchrun's, if it was used. ``words``: its command line."""
-    endpoint = "" if config.rdzv_endpoint in _NO_ENDPOINT else config.rdzv_endpoint
+    is_default = config.rdzv_endpoint in _NO_ENDPOINT and (config.max_nodes == 1 or request.is_worker)
+    endpoint = "" if is_default else config.rdzv_endpoint
     is_made_up = not endpoint and _UUID.fullmatch(config.run_id) is not None
     is_static, leaves_nodes_open, rank = config.rdzv_backend == "static", False, config.rdzv_configs.get("rank")
     if args is not None and "accelerate.commands" in sys.modules:  # it always names the machines and their ranks
@@ -71,10 +72,10 @@ def rewritten(request: Request, config: LaunchConfig, program: Sequence[str]) ->
 
 
 def _rewrite(request: Request, config: LaunchConfig, program: Sequence[str]) -> None:
-    earlier = report(request.socket, "launch", hashlib.sha256(os.fsencode("\0".join(program))).hexdigest())
+    is_first = report(request.socket, "launch", hashlib.sha256(os.fsencode("\0".join(program))).hexdigest()) != "later"
     try:
         job, given = job_in(os.environ), _given(request, config, caller_arguments(), sys.argv[1:])
-        chosen = choice.choose(request, given, job, program, int(earlier or 0))
+        chosen = choice.choose(request, given, job, program, is_first=is_first)
         if (secret := choice.place_of_secret(chosen, job)) and choice.share_secret(secret):
             chosen = replace(chosen, conf={**chosen.conf, "secret_file": escaped(str(secret))})
         print(f"lmres run: {choice.described(chosen, job, config.nproc_per_node)}", file=sys.stderr, flush=True)
@@ -101,8 +102,8 @@ def dry_run(request: Request, words: Sequence[str]) -> tuple[str, str]:
     filled = vars(args) | {"master_port": args.master_port or 29500}  # as torchrun does before its launch
     filled |= {"rdzv_backend": "c10d", "rdzv_endpoint": "localhost:0", "rdzv_id": "none"} if args.standalone else {}
     config, entrypoint, arguments = run.config_from_args(argparse.Namespace(**filled))
-    job = job_in(os.environ)
-    chosen = choice.choose(request, _given(request, config, args, words), job, [str(entrypoint), *arguments])
+    job, given = job_in(os.environ), _given(request, config, args, words)
+    chosen = choice.choose(request, given, job, [str(entrypoint), *arguments], is_first=True)
     if secret := choice.place_of_secret(chosen, job):
         chosen = replace(chosen, conf={**chosen.conf, "secret_file": escaped(str(secret))})
     options = {name: value for name, value in vars(args).items() if value != parser.get_default(name)}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import os
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -61,7 +62,7 @@ def _is_task_of_srun(env: Mapping[str, str]) -> bool:
     """A batch script and an interactive shell have most of a task's variables, but run only once."""
     has_rank = "SLURM_PROCID" in env or "SLURM_NODEID" in env
     is_task = "SLURM_STEP_NODELIST" in env or (has_rank and env.get("ENVIRONMENT") != "BATCH")
-    return is_task and "SLURM_PTY_PORT" not in env
+    return is_task and not ("SLURM_PTY_PORT" in env and os.isatty(0))  # the tasks of its sruns inherit the variable
 
 
 def expand(listed: str) -> tuple[str, ...]:

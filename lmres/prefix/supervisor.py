@@ -40,7 +40,7 @@ class Supervisor:
 
     def __init__(self, request: Request) -> None:
         self._request = request
-        self._programs: list[str] = []
+        self._first_program = ""
         self._agents: list[Process] = []
         self._runs: dict[Process, str] = {}
         self._agents_code: int | None = None
@@ -104,8 +104,8 @@ class Supervisor:
         match kind:
             case "launch" if sender is not None:
                 self._agents, self._agents_code = [*self._agents, sender], None
-                self._programs += [text] * (text not in self._programs)
-                return str(self._programs.index(text))
+                self._first_program = self._first_program or text
+                return "" if text == self._first_program else "later"
             case "run" if sender is not None:
                 self._runs[sender] = text
             case "exit" if text.isdecimal() and int(text):

@@ -67,7 +67,8 @@ class Shell:
         return (self.folder / "log").read_text(errors="replace") if (self.folder / "log").exists() else ""
 
     def wait_for(self, text):
-        wait_until(f"{text!r} in the log", lambda: text in self.log, WAIT_S)
+        wait_until(f"{text!r} in the log", lambda: text in self.log or self.processes[-1].poll() is not None, WAIT_S)
+        assert text in self.log
 
     def events(self, name):
         lines = (

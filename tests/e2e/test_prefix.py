@@ -62,7 +62,7 @@ def test_two_hosts_with_a_master_address(tmp_path):
 def test_accelerate_keeps_its_configuration(tmp_path, kind):
     head = f"compute_environment: LOCAL_MACHINE\ndistributed_type: '{kind}'\nmain_process_port: {free_port()}\n"
     (tmp_path / "config.yaml").write_text(f"{head}use_cpu: false\n{CONFIGURATIONS[kind]}\n")
-    line = f"accelerate launch --config_file {tmp_path}/config.yaml $P/for_accelerate_launch.py"
+    line = f"accelerate launch --config_file {tmp_path}/config.yaml $P/for_accelerate_launch.py --log x"
     shell = assert_a_killed_worker_resumes(tmp_path, line, python=PYTHON)
     assert ("ACCELERATE_MIXED_PRECISION=bf16" if kind == "NO" else f" 16 '{kind}' ") in shell.results()["final-0"]
 
@@ -72,10 +72,10 @@ def test_a_signal_saves_the_state_below_a_wrapper_and_the_same_command_continues
         f"lmres run --checkpoints 'my $$,folder' -- {THROUGH_PYTHON} torchrun --standalone $P/epochs.py --epochs 1000"
     )
     with Shell(tmp_path, STEP_S="0.05") as shell:
-        for protected in (1, 2):
+        for protected, number in enumerate((signal.SIGTERM, signal.SIGINT, signal.SIGTERM), 1):
             run = shell.start(line, LMRES_LEAVE_CODE="99")
             wait_until("protection", lambda: shell.log.count("the run is protected") == protected, WAIT_S)  # noqa: B023
-            run.send_signal(signal.SIGTERM)
+            run.send_signal(number)
             assert run.wait(WAIT_S) == 99
         steps = [int(step) for step in re.findall(r"rank 0 step (\d+)", shell.log)]
         assert steps == list(range(1, len(steps) + 1))
@@ -88,8 +88,10 @@ def test_exit_codes_pass_through_and_a_second_training_has_another_id(tmp_path):
     (tmp_path / "both.sh.py").write_text("raise ValueError('wrong')")
     (tmp_path / "both.sh").write_text(f"set -e\ncd /\ntorchrun {tmp_path}/first.py\n{THROUGH_PYTHON} torchrun $0.py\n")
     with Shell(tmp_path) as shell:
-        assert shell.start(f"lmres run --id mine --policy policy.yaml -- bash {tmp_path}/both.sh").wait(WAIT_S) == 76
-        assert re.findall(r"lmres run: run (\S+),", shell.log) == ["mine", "mine-2"]
+        options = "--id mine --checkpoints ck --policy policy.yaml"
+        assert shell.start(f"lmres run {options} -- bash {tmp_path}/both.sh").wait(WAIT_S) == 76
+        first, second = re.findall(r"lmres run: run (\S+),", shell.log)
+        assert first == "mine" and second.startswith("mine-")
         assert shell.start("lmres run -- bash -c 'exit 7' --json").wait(WAIT_S) == 7
         assert shell.start("lmres run -- bash -c 'kill -9 $$'").wait(WAIT_S) == 137
         assert shell.log.count("nothing was protected here") == 1

@@ -62,11 +62,11 @@ def submit(cluster: Slurm, folder: Path, *options: str, standbys: int = 0, **mor
     return job
 
 
-def refuses_a_stranger(net: Hosts, first: str, run: str, folder: Path, port: int = 29400) -> None:
+def refuses_a_stranger(net: Hosts, first: str, run: str, folder: Path) -> None:
     """Start an agent without the secret beside the run whose store is on the host ``first``."""
     command = [*net.prefix(next(name for name in net.names if name != first)), sys.executable, "-m"]
     command += ["torch.distributed.run", "--nnodes=1:8", "--rdzv-backend=lm_resiliency", f"--rdzv-id={run}"]
-    command += [f"--rdzv-endpoint={net.address(first)}:{port}", f"--rdzv-conf=state_dir={folder}/stranger"]
+    command += [f"--rdzv-endpoint={net.address(first)}:29400", f"--rdzv-conf=state_dir={folder}/stranger"]
     done = subprocess.run([*command, "--no-python", "true"], capture_output=True, text=True, timeout=90, check=False)
     assert done.returncode == 64 and "was given no secret_file" in done.stderr, done.stderr
 
@@ -182,7 +182,7 @@ def test_slurm_requeues_a_job_that_can_continue(tmp_path: Path) -> None:
 
         wait_until("three steps", lambda: steps(log())[2:], START_S)
         first = cluster.ask("squeue", "-h", "-j", job, "-o", "%B")
-        refuses_a_stranger(cluster.hosts, first, job, tmp_path, 20_000 + 2 * int(job))
+        refuses_a_stranger(cluster.hosts, first, job, tmp_path)
         sick, pid = next(iter(workers(trains).items()))
         os.kill(pid, signal.SIGKILL)
         ended = trains / "ended" / job / "0" / sick

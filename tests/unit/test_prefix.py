@@ -9,6 +9,7 @@ import pytest
 from torch.distributed.run import get_args_parser, parse_min_max_nnodes
 
 from lmres.cli.main import main
+from lmres.gemini.files.layout import run_folder
 from lmres.prefix.choice import share_secret
 from lmres.prefix.scheduler import expand
 from lmres.rendezvous.options import parse_options, split_conf
@@ -46,6 +47,9 @@ def typed(tmp_path, monkeypatch, capsys):
         ("", "-- torchrun --max_restarts 3 --tee 3 --role r -m t -x", "--max-restarts=3 --tee=3 --role=r --module"),
         ("", "--id x -- torchrun --nnodes 2 --master_addr h --rdzv_id y t.py", "=2:2 endpoint=h:29500 --rdzv-id=x"),
         ("", "--standbys 1 -- torchrun --nnodes=3 --node-rank=2 --master-addr=h t.py", "=2:3 --node-rank=2 -id=t"),
+        ("", "-- torchrun --nnodes=2 --master-addr=127.0.0.1 t.py", "=2:2 endpoint=127.0.0.1:29500"),
+        (f"{SRUN} SLURM_PTY_PORT=1", WORKER, "=4:4"),
+        (SRUN, "-- torchrun --nnodes=4 --rdzv-id=101 --rdzv-endpoint=g08:1 t.py", "-id=4012"),
         ("ETCD=1", "-- torchrun --nnodes=3 --master-addr=h t.py", "endpoint=h:29500"),
         ("", "-- torchrun --nnodes=3 '--rdzv-endpoint=a:1;b:1;c:1' t.py", "store_type=etcd"),
         ("", "-- torchrun --rdzv-backend=c10d --rdzv-conf=last_call_timeout=5,join_timeout=9 t.py", "join_timeout=9"),
@@ -77,10 +81,16 @@ def test_the_printed_command_has_the_choices_and_is_accepted(typed, tmp_path, va
     assert chosen.count("lmres run: ") == 1 and not (tmp_path / "ck").exists()
 
 
-def test_only_the_same_command_continues_from_a_directory(typed):
-    lines = (f"--checkpoints ck -- torchrun t.py --lr {rate}" for rate in (1, 1, 2))
-    first, again, other = (typed("", line)[2].split(",")[0] for line in lines)
-    assert first == again != other
+@pytest.mark.parametrize(("variables", "option"), [("", ""), (BATCH, ""), ("", "--rdzv-id=101")])
+def test_only_the_same_command_continues_from_a_directory(typed, tmp_path, variables, option):
+    def chosen(program):
+        return typed(variables, f"--checkpoints ck -- torchrun {option} {program}")[2]
+
+    first, again, *others = (chosen(each).split()[3].strip(",") for each in ("a/t.py", "a/t.py", "b/t.py", "a/t.py 1"))
+    assert first == again not in others
+    (run_folder(tmp_path / "ck", first) / "step-000000000001-g000001").mkdir(parents=True)
+    assert "begins at step 0" in chosen("b/t.py")
+    assert "begins at step 0" not in chosen("a/t.py")
 
 
 def test_the_words_of_a_worker_stay_its_own(typed):

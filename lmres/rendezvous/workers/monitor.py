@@ -23,7 +23,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from lmres.errors import ConfigError
-from lmres.link.environment import REPLICA_VARIABLE, TOKEN_VARIABLE
+from lmres.link.environment import ALONE_VARIABLE, REPLICA_VARIABLE, TOKEN_VARIABLE
 from lmres.link.messages import LinkMessage, LinkReader
 from lmres.rendezvous.workers.admission import Admission, ExitWatch
 from lmres.rendezvous.workers.process import ExitFilter, Stream, WorkerPlace, WorkerProcess, start_cold
@@ -121,6 +121,8 @@ class WorkerMonitor:
             generation = self._generation
             full = {**env, **self._extra_env}
         full = self.prepare_env(full | task_variables(full))
+        if full.get(ALONE_VARIABLE) == "1" == full.get("WORLD_SIZE"):
+            full.pop("LOCAL_RANK", None)
         place = WorkerPlace(generation=generation, rank=int(env.get("RANK", -1)), local_rank=local_rank)
         forked = self.forks.fork(args, full, place, stdout, stderr) if self.forks is not None else None
         child, pipe = forked or start_cold(args, {**full, TOKEN_VARIABLE: self.token}, stdout, stderr)

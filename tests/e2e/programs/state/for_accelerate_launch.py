@@ -29,6 +29,6 @@ for _ in range(2):
         optimizer.zero_grad()
         step += 1
         pace(step)
-settings = sorted(f"{name}={value}" for name, value in os.environ.items() if name.startswith(("ACCELERATE_", "FSDP_")))
+settings = sorted(f"{key}={value}" for key, value in os.environ.items() if key.startswith(("ACCELERATE_", "LOCAL_R")))
 finish(model, torch.optim.SGD(model.parameters()), step, accelerator.distributed_type.value, settings)
 accelerator.end_training()
