@@ -133,7 +133,11 @@ def _run_id(name: str, job: Job, program: Sequence[str], most: int, *, keeps_fil
         words += [str(Path.cwd())] * (most == 1)
     elif most == 1 < job.count:  # each host has a run of its own
         name += f"-{job.index}"
-    return f"{name}-{hashlib.sha256(os.fsencode(chr(0).join(words))).hexdigest()[:8]}" if keeps_files else name
+    digest = hashlib.sha256(os.fsencode("\0".join(words)))
+    for path in (Path(word.rpartition("=")[2]) for word in words if word.endswith((".yaml", ".yml", ".toml"))):
+        with contextlib.suppress(OSError):  # the word names no file
+            digest.update(path.read_bytes() if path.is_file() else b"")
+    return f"{name}-{digest.hexdigest()[:8]}" if keeps_files else name
 
 
 def _directory(conf: Mapping[str, str]) -> str | None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import os
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from types import ModuleType
 from typing import TYPE_CHECKING
 
@@ -23,7 +23,12 @@ _ADVICE = {
     "llamafactory": "set FORCE_TORCHRUN=1, so that LLaMA-Factory uses torchrun",
     "swift": "set NPROC_PER_NODE, so that ms-swift uses torchrun",
 }
-AS_WORKER = "start the program itself, with P workers on each host: lmres run --nproc-per-node=P -- python PROGRAM"
+_AS_WORKER = "start the program itself, with P workers on each host: lmres run --nproc-per-node=P -- python PROGRAM"
+
+
+def advice_for(names: Container[str]) -> str:
+    """Return how to protect a program that does not use torchrun. ``names``: its modules, or its command's words."""
+    return next((text for name, text in _ADVICE.items() if name in names), _AS_WORKER)
 
 
 def install() -> None:
@@ -58,7 +63,7 @@ def _notice_training(request: Request, module: ModuleType) -> None:
     def first_optimizer(*args: object, **kwargs: object) -> None:
         if module.Optimizer.__init__ is first_optimizer:
             module.Optimizer.__init__ = torchs
-        advice = next((text for name, text in _ADVICE.items() if name in sys.modules), AS_WORKER)
+        advice = advice_for(sys.modules)
         text = f"{sys.argv[0]} trains without protection, because torchrun has not started it. To protect it, {advice}"
         if report(request.socket, "bypass", text) is None and os.environ.get("LOCAL_RANK", "0") == "0":
             say(f"lmres: {text}")

@@ -15,10 +15,11 @@ import subprocess
 import threading
 import time
 from collections.abc import Sequence
+from pathlib import Path
 
 from lmres.errors import ConfigError
 from lmres.link.environment import ONPATH, PTH_VARIABLE, RUN_VARIABLE, bootstrap_env
-from lmres.prefix.hook import AS_WORKER
+from lmres.prefix.hook import advice_for
 from lmres.prefix.reports import MESSAGE_BYTES, WAIT_S, Request, peer_pid
 from lmres.rendezvous.workers.proctree import Process, read_process, still_alive
 from lmres.system.container import STORE_VARIABLE, store_ends_with_agent
@@ -29,10 +30,7 @@ LAUNCH_S = 60.0
 """After so long without a launch the user is told. A script may still be preparing its data."""
 POLL_S = 0.1
 _SIGNALS = {*JOB_SIGNALS, signal.SIGCHLD}
-_WHY_NOT = (
-    f"If the command uses no torchrun, {AS_WORKER}. If torchrun runs in a container, over ssh or in another Python, "
-    "put 'lmres run --' before it there"
-)
+_ELSEWHERE = "If torchrun runs in a container, over ssh or in another Python, put 'lmres run --' before it there"
 
 
 class Supervisor:
@@ -53,6 +51,7 @@ class Supervisor:
             listener.listen()
             child = self._start(command, signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS))
             threading.Thread(target=self._serve, args=(listener.dup(),), daemon=True).start()
+        advice = f"If the command uses no torchrun, {advice_for(Path(command[0]).name.split('-'))}. {_ELSEWHERE}"
         warn_at = time.monotonic() + LAUNCH_S
         while child.poll() is None or any(map(still_alive, self._agents)):
             heard = signal.sigtimedwait(_SIGNALS, POLL_S)
@@ -62,10 +61,10 @@ class Supervisor:
                     with contextlib.suppress(ProcessLookupError):
                         os.kill(pid, heard.si_signo)
             if time.monotonic() > warn_at and not self._agents and not self._said:
-                self._warn(f"after {LAUNCH_S:.0f} s torchrun has started no workers on this host. {_WHY_NOT}")
+                self._warn(f"after {LAUNCH_S:.0f} s torchrun has started no workers on this host. {advice}")
         code = child.returncode
         if not self._agents and not self._said and code >= 0:
-            self._warn(f"torchrun has started no workers on this host, so nothing was protected here. {_WHY_NOT}")
+            self._warn(f"torchrun has started no workers on this host, so nothing was protected here. {advice}")
         if self._agents_code is not None and (code < 0 or code == 1):
             return self._agents_code
         return code if code >= 0 else 128 - code

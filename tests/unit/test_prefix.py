@@ -91,6 +91,9 @@ def test_only_the_same_command_continues_from_a_directory(typed, tmp_path, varia
     (run_folder(tmp_path / "ck", first) / "step-000000000001-g000001").mkdir(parents=True)
     assert "begins at step 0" in chosen("b/t.py")
     assert "begins at step 0" not in chosen("a/t.py")
+    before = chosen("t.py --config=c.yaml").split()[3]
+    (tmp_path / "c.yaml").write_text("rate: 1")
+    assert chosen("t.py --config=c.yaml").split()[3] != before
 
 
 def test_the_words_of_a_worker_stay_its_own(typed):
