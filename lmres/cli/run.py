@@ -44,8 +44,8 @@ def _workers(text: str) -> str:
 
 def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     words: list[str] = arguments.words[arguments.words[:1] == ["--"] :]
-    if not words:
-        raise ConfigError("no command: give it after --, as in: lmres run -- torchrun --standalone train.py")
+    if not words or words[0].startswith("-"):
+        raise ConfigError("no command after --; the order is: lmres run --id NAME -- torchrun --standalone train.py")
     if RUN_VARIABLE in os.environ or "LMRES_GENERATION" in os.environ:
         raise ConfigError("this command runs below lmres already, so remove the second 'lmres run'")
     check_one_task(os.environ)
@@ -60,7 +60,7 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     is_known = name in ("torchrun", "torch.distributed.run")
     chosen, command = dry_run(request, rest if is_known else ["PROGRAM"])
     if not is_known:
-        chosen += f". This is for a plain torchrun: the launch of {shown(words[0])} keeps its own hosts and workers"
+        chosen += f". This is an example: PROGRAM, hosts and workers are known only when {shown(words[0])} launches"
     if not output.json:
         print(f"lmres run: {chosen}", file=sys.stderr)
     output.emit({"chosen": chosen, "command": command}, command)

@@ -30,8 +30,8 @@ def select_run(arguments: argparse.Namespace, env: Mapping[str, str] = os.enviro
         endpoint, run_id, about_store = run.endpoint, run.run_id, run.conf | about_store
     if not endpoint:
         raise ConfigError(
-            "no run selected, and lmres run has started none on this host: give --rdzv-endpoint, the same as for "
-            "torchrun (or set PET_RDZV_ENDPOINT)"
+            "no run selected, and no lmres run is running on this host: give --rdzv-endpoint, the same as for torchrun "
+            "(or set PET_RDZV_ENDPOINT). For a run that is over: lmres incidents --events FILE, as its log names it"
         )
     if arguments.store_type:
         about_store["store_type"] = arguments.store_type

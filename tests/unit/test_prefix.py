@@ -105,6 +105,7 @@ def test_the_words_of_a_worker_stay_its_own(typed):
     ("variables", "line", "message"),
     [
         ("", "--", "no command"),
+        ("", "-- --checkpoints ck torchrun t.py", "the order is"),
         ("", "--standbys 1 -- torchrun --standalone t.py", "the job has 1 host"),
         ("", "-- torchrun --nnodes=2 --rdzv-backend=c10d t.py", "names the first one"),
         ("", "--checkpoints '' -- torchrun t.py", "--checkpoints: found nothing"),
