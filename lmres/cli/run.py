@@ -12,7 +12,7 @@ from pathlib import Path
 
 from lmres.cli.command import CommandOutput, between
 from lmres.errors import ConfigError
-from lmres.link.environment import RUN_VARIABLE, launcher_in
+from lmres.link.environment import ALONE_VARIABLE, RUN_VARIABLE, launcher_in
 from lmres.policy.load import load_policy
 from lmres.policy.messages import shown
 from lmres.policy.paths import directory, escaped, local_path
@@ -33,7 +33,9 @@ def configure(parser: argparse.ArgumentParser) -> None:
     add("--standbys", metavar="N", type=between(int, 0, MAX_HOSTS), default=0, help="hold back N of the job's hosts")
     add("--checkpoints", metavar="DIR", help="keep the state in this folder or bucket, which all hosts share")
     text = "COMMAND is the worker: start it P times on each host. P may also be gpu, cpu or auto"
-    add("--nproc-per-node", "--nproc_per_node", metavar="P", type=_workers, help=text)
+    either = parser.add_mutually_exclusive_group().add_argument
+    either("--nproc-per-node", "--nproc_per_node", metavar="P", type=_workers, help=text)
+    either("--alone", action="store_true", help="COMMAND is the only worker, and finds no RANK in its environment")
     add("--dry-run", action="store_true", help="start nothing, and print the torchrun command")
     add("words", metavar="-- COMMAND", nargs=argparse.REMAINDER, help="as you would start it without lmres")
 
@@ -51,7 +53,9 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     check_one_task(os.environ)
     request = _request(arguments)
     if request.is_worker:
-        words = _as_worker(words, arguments.nproc_per_node)
+        words = _as_worker(words, f"--nproc-per-node={arguments.nproc_per_node}")
+    elif arguments.alone:
+        words, os.environ[ALONE_VARIABLE] = _as_worker(words, "--standalone"), "1"
     if not arguments.dry_run:
         return Supervisor(request).run(words)
     from lmres.prefix.rewrite import dry_run
@@ -61,6 +65,7 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     chosen, command = dry_run(request, rest if is_known else ["PROGRAM"])
     if not is_known:
         chosen += f". This is an example: PROGRAM, hosts and workers are known only when {shown(words[0])} launches"
+    command = f"{ALONE_VARIABLE}=1 " * arguments.alone + command
     if not output.json:
         print(f"lmres run: {chosen}", file=sys.stderr)
     output.emit({"chosen": chosen, "command": command}, command)
@@ -86,12 +91,12 @@ def _request(arguments: argparse.Namespace) -> Request:
     )
 
 
-def _as_worker(words: Sequence[str], workers: str) -> list[str]:
+def _as_worker(words: Sequence[str], option: str) -> list[str]:
     """Return the torchrun command that starts this worker. Workers start warm if it names their Python itself."""
     if name := launcher_in(words)[0]:
-        advice = "leave out --nproc-per-node" if name.startswith(("torch", "accelerate")) else f"leave out {name}"
-        raise ConfigError(f"with --nproc-per-node the command is the worker, but {name} is a launcher; {advice}")
-    option, found = f"--nproc-per-node={workers}", shutil.which(words[0])
+        needless = "--nproc-per-node or --alone" if name.startswith(("torch", "accelerate")) else name
+        raise ConfigError(f"the command is to be the worker, but {name} is a launcher; leave out {needless}")
+    found = shutil.which(words[0])
     if found is None and words[0].endswith(".py") and Path(words[0]).is_file():
         return torchrun_for(words, option)
     if found is None:

@@ -23,7 +23,7 @@ _ADVICE = {
     "llamafactory": "set FORCE_TORCHRUN=1, so that LLaMA-Factory uses torchrun",
     "swift": "set NPROC_PER_NODE, so that ms-swift uses torchrun",
 }
-_AS_WORKER = "start the program itself, with P workers on each host: lmres run --nproc-per-node=P -- python PROGRAM"
+_AS_WORKER = "use 'lmres run --alone -- python PROGRAM', or --nproc-per-node=P for P processes on each host"
 
 
 def advice_for(names: Container[str]) -> str:

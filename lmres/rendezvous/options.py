@@ -90,7 +90,7 @@ KEYS: Final = {
 """The keys of ``--rdzv-conf``. ``lmres explain`` and the manual show this table and the next two."""
 VARIABLES: Final = {
     "LMRES_ATTACH": "below a wrapper script: `0` if this process does not train, `1` if it does; not for its children",
-    "LMRES_ALONE": "`1`: the only worker of a run gets no `LOCAL_RANK`, so Accelerate and Transformers use no DDP",
+    "LMRES_ALONE": "`1`: the only worker of a run gets no `RANK` and the like, as with `lmres run --alone`",
     "LMRES_LEAVE_CODE": "exit code (1 to 255) instead of 1 for an agent that leaves a run which another agent can"
     " continue: after a signal, or when only its own restarts are used up",
     "LMRES_SET_ASIDE_IN": "where `lmres-set-aside/` is made; by default in the agent's working directory",

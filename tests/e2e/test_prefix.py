@@ -41,7 +41,7 @@ def test_a_script_with_c10d_keeps_its_other_settings(tmp_path):
 
 
 def test_plain_python(tmp_path):
-    assert_a_killed_worker_resumes(tmp_path, "python $P/for_srun.py --alone", "--nproc-per-node=1")
+    assert_a_killed_worker_resumes(tmp_path, "python $P/for_srun.py --alone", "--alone")
 
 
 def test_two_hosts_with_a_master_address(tmp_path):

@@ -13,7 +13,7 @@ from lmres.gemini.files.layout import run_folder
 from lmres.prefix.choice import share_secret
 from lmres.prefix.scheduler import expand
 from lmres.rendezvous.options import parse_options, split_conf
-from lmres.rendezvous.workers.task_variables import task_variables
+from lmres.rendezvous.workers.task_variables import as_task
 from lmres.rendezvous.workers.warm_fit import LAUNCH_VARIABLES
 
 SRUN = "SLURM_JOB_ID=4012 SLURM_STEP_NODELIST=g[08-11] SLURM_NODEID=1 SLURMD_NODENAME=g09 SLURM_TASKS_PER_NODE=1(x4)"
@@ -142,8 +142,9 @@ def test_all_hosts_get_one_secret(tmp_path):
 def test_a_worker_gets_the_variables_of_its_slot():
     torchs = {"RANK": "5", "LOCAL_RANK": "1", "WORLD_SIZE": "8", "LOCAL_WORLD_SIZE": "4", "GROUP_RANK": "1"}
     torchs |= {"GROUP_WORLD_SIZE": "2", "SLURM_NODEID": "2", "SLURM_CPUS_PER_TASK": "96"}
-    found = task_variables(torchs | {"LMRES_SLOT_HOSTS": "a,c"})
+    found = as_task(torchs | {"LMRES_SLOT_HOSTS": "a,c"})
     names = "SLURM_PROCID SLURM_NODEID SLURM_NODELIST SLURM_TASKS_PER_NODE SLURM_CPUS_PER_TASK OMPI_COMM_WORLD_SIZE"
     assert [found[name] for name in names.split()] == ["5", "1", "a,c", "4(x2)", "24", "8"]
     assert found.keys() <= LAUNCH_VARIABLES, "or no worker would start warm"
-    assert task_variables(torchs) == {}
+    assert as_task(torchs) == torchs
+    assert as_task(torchs | {"WORLD_SIZE": "1", "LMRES_ALONE": "1"}).keys().isdisjoint({"RANK", "LOCAL_RANK"})

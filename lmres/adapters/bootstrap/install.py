@@ -18,6 +18,7 @@ from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.runtime.steps import StepCounter
 from lmres.errors import StateError
+from lmres.link.environment import ALONE_VARIABLE
 from lmres.link.files import MADE
 from lmres.link.messages import AbortBuffer, LogLine, ModelBuilt, WatchStatus
 from lmres.link.settings import ResumeSettings
@@ -115,7 +116,8 @@ def _protect(text: str, session: WorkerSession, counter: StepCounter) -> None:
             return
         from lmres.adapters.bootstrap.assemble import build
 
-        vault, restored = open_vault(settings, int(os.environ["RANK"]), report, own_first=True)
+        rank = os.environ.get("RANK", "0") if ALONE_VARIABLE in os.environ else os.environ["RANK"]
+        vault, restored = open_vault(settings, int(rank), report, own_first=True)
         aside = stop_protection if settings.hands_off else None
         session.protect_with(build(settings, vault, restored, report, counter.reached, on_failure=fail, on_aside=aside))
         counter.follow(resume_step)

@@ -37,7 +37,7 @@ from lmres.system.words import counted
 
 def resharding(captured: Captured, source: StepSource, settings: ResumeSettings, report: Reporter) -> Resharding:
     """Check the layout, before the program has made its process group. Raises StateError and ReshardRefused."""
-    rank, count = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+    rank, count = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
     made = Resharding(source, captured.loaded, rank, count, on_progress=report.alive)
     if settings.exact_only:
         raise ReshardRefused(

@@ -78,7 +78,7 @@ class Reporter:
     def armed(self, adapter: str, parts: list[str], remark: str) -> None:
         """Report that the state is captured. ``remark``: what the user should know about it, printed by rank 0."""
         self._session.send(messages.ProtectionStatus(True, adapter, tuple(parts), remark or "capturing"))
-        if remark and os.environ.get("RANK") == "0":
+        if remark and os.environ.get("RANK", "0") == "0":
             say(f"lmres: {remark}")
 
     def pause_at(self) -> int:

@@ -23,11 +23,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from lmres.errors import ConfigError
-from lmres.link.environment import ALONE_VARIABLE, REPLICA_VARIABLE, TOKEN_VARIABLE
+from lmres.link.environment import REPLICA_VARIABLE, TOKEN_VARIABLE
 from lmres.link.messages import LinkMessage, LinkReader
 from lmres.rendezvous.workers.admission import Admission, ExitWatch
 from lmres.rendezvous.workers.process import ExitFilter, Stream, WorkerPlace, WorkerProcess, start_cold
-from lmres.rendezvous.workers.task_variables import task_variables
+from lmres.rendezvous.workers.task_variables import as_task
 from lmres.rendezvous.workers.warm_start import ForkServer
 from lmres.system.torch_names import unsupported
 
@@ -120,9 +120,7 @@ class WorkerMonitor:
         with self._lock:
             generation = self._generation
             full = {**env, **self._extra_env}
-        full = self.prepare_env(full | task_variables(full))
-        if full.get(ALONE_VARIABLE) == "1" == full.get("WORLD_SIZE"):
-            full.pop("LOCAL_RANK", None)
+        full = self.prepare_env(as_task(full))
         place = WorkerPlace(generation=generation, rank=int(env.get("RANK", -1)), local_rank=local_rank)
         forked = self.forks.fork(args, full, place, stdout, stderr) if self.forks is not None else None
         child, pipe = forked or start_cold(args, {**full, TOKEN_VARIABLE: self.token}, stdout, stderr)

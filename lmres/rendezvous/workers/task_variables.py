@@ -2,11 +2,15 @@
 
 Those that the agent has inherited describe one task on each host, standbys included. A program that reads them would
 take a wrong rank. So they are replaced, for each start of the workers.
+
+A program for plain ``python`` may switch to DDP if it finds a rank. So a worker that is *alone* gets none.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+
+from lmres.link.environment import ALONE_VARIABLE
 
 HOSTS_VARIABLE = "LMRES_SLOT_HOSTS"
 """The hosts of the slots, with commas between them; outside Slurm only the first. Set if the variables are wanted."""
@@ -20,15 +24,18 @@ _SOURCES = {
     "GROUP_WORLD_SIZE": "SLURM_NNODES SLURM_JOB_NUM_NODES SLURM_STEP_NUM_NODES CROSS_SIZE",
     HOSTS_VARIABLE: "SLURM_NODELIST SLURM_JOB_NODELIST SLURM_STEP_NODELIST",
 }
+_OF_A_LAUNCHER = frozenset({*_SOURCES, "MASTER_ADDR", "MASTER_PORT", "TORCHELASTIC_RUN_ID"})
 _COUNTS = ("SLURM_TASKS_PER_NODE", "SLURM_STEP_TASKS_PER_NODE")
 TASK_VARIABLES = frozenset({HOSTS_VARIABLE, _CPUS, "SLURM_GTIDS", *_COUNTS, *" ".join(_SOURCES.values()).split()})
 
 
-def task_variables(env: Mapping[str, str]) -> dict[str, str]:
-    """Return them for the worker that has this environment from torchrun."""
+def as_task(env: Mapping[str, str]) -> dict[str, str]:
+    """Return the environment of a worker that gets ``env`` from torchrun and its agent."""
+    if env.get(ALONE_VARIABLE) == "1" == env.get("WORLD_SIZE"):
+        return {name: value for name, value in env.items() if name not in _OF_A_LAUNCHER}
     if HOSTS_VARIABLE not in env:
-        return {}
-    found = {name: env[source] for source, names in _SOURCES.items() for name in names.split()}
+        return dict(env)
+    found = dict(env) | {name: env[source] for source, names in _SOURCES.items() for name in names.split()}
     workers, nodes = int(env["LOCAL_WORLD_SIZE"]), int(env["GROUP_WORLD_SIZE"])
     found |= dict.fromkeys(_COUNTS, f"{workers}(x{nodes})" if nodes > 1 else str(workers))
     found["SLURM_GTIDS"] = ",".join(str(int(env["GROUP_RANK"]) * workers + rank) for rank in range(workers))

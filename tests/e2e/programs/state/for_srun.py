@@ -12,6 +12,7 @@ from common import Rows, finish, net, pace
 from torch.utils.data import DataLoader
 
 rank, size = 0, 1
+assert "--alone" not in sys.argv or "RANK" not in os.environ, "many programs would switch to DDP"
 if "--alone" not in sys.argv:
     rank, size = int(os.environ["SLURM_PROCID"]), int(os.environ["SLURM_NTASKS"])
     listing = ["scontrol", "show", "hostnames", os.environ["SLURM_JOB_NODELIST"]]
