@@ -51,7 +51,7 @@ class Rendezvous:
 
 def choose(request: Request, given: Rendezvous, job: Job, program: Sequence[str], *, is_first: bool) -> Rendezvous:
     """Return the rendezvous without its secret. ``program``: the worker's command. ``is_first``: this ``lmres run`` has
-    launched no other program before. Raises ConfigError."""
+    launched no other program under the given id. Raises ConfigError."""
     nodes = _nodes(request.standbys, given, job)
     conf = {key: value for key, value in given.conf.items() if key in KEYS or given.backend == BACKEND}
     if request.policy is not None or not conf.keys() & _POLICY_KEYS:
@@ -127,7 +127,8 @@ def _node_id(given: Rendezvous, job: Job, endpoint: str) -> str:
 
 def _run_id(name: str, job: Job, program: Sequence[str], most: int, *, keeps_files: bool) -> str:
     """Return an id with which the same command continues from its files, and another command does not."""
-    words = [word for word in program[1:] if word not in ("-u", "-m")] if program[1:2] == ["-u"] else list(program)
+    is_python = program[1:2] == ["-u"] and len(program) > 2  # its path may differ between hosts
+    words = list(program[3 if program[2] == "-m" else 2 :] if is_python else program)
     if not name:
         name = Path(words[0]).name.removesuffix(".py") + ("" if keeps_files or most > 1 else f"-{os.getpid()}")
         words += [str(Path.cwd())] * (most == 1)

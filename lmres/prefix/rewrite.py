@@ -72,7 +72,8 @@ def rewritten(request: Request, config: LaunchConfig, program: Sequence[str]) ->
 
 
 def _rewrite(request: Request, config: LaunchConfig, program: Sequence[str]) -> None:
-    is_first = report(request.socket, "launch", hashlib.sha256(os.fsencode("\0".join(program))).hexdigest()) != "later"
+    digest = hashlib.sha256(os.fsencode("\0".join(program))).hexdigest()
+    is_first = report(request.socket, "launch", f"{digest} {request.run_id or config.run_id}") != "later"
     try:
         job, given = job_in(os.environ), _given(request, config, caller_arguments(), sys.argv[1:])
         chosen = choice.choose(request, given, job, program, is_first=is_first)

@@ -38,7 +38,7 @@ class Supervisor:
 
     def __init__(self, request: Request) -> None:
         self._request = request
-        self._first_program = ""
+        self._first_programs: dict[str, str] = {}  # by the id that was given
         self._agents: list[Process] = []
         self._runs: dict[Process, str] = {}
         self._agents_code: int | None = None
@@ -103,8 +103,8 @@ class Supervisor:
         match kind:
             case "launch" if sender is not None:
                 self._agents, self._agents_code = [*self._agents, sender], None
-                self._first_program = self._first_program or text
-                return "" if text == self._first_program else "later"
+                program, _, run_id = text.partition(" ")
+                return "" if self._first_programs.setdefault(run_id, program) == program else "later"
             case "run" if sender is not None:
                 self._runs[sender] = text
             case "exit" if text.isdecimal() and int(text):

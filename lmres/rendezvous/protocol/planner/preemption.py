@@ -312,7 +312,7 @@ def files_result(view: View, newest: Plan) -> str:
     if not problems and not unfinished:
         if newest.exit_code == ExitCode.SUCCEEDED:
             return "; all files are written"
-        text = "; all files are written, and the next run with this id continues from them"
+        text = "; all files are written, and the next run with this id (--id, --rdzv-id) continues from them"
         if config and not newest.parts and (nodes := len(newest.writers) // config.local_world_size) < config.min_nodes:
             text += f" if it has --nnodes={nodes}" + ("" if newest.reshard_refused else " or can reshard the state")
         return text
