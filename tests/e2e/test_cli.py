@@ -11,7 +11,7 @@ from tests.e2e.commands import lmres, value_of
 from tests.messages import mentions
 from tests.pages import PAGES, commands
 
-TESTED_ELSEWHERE = ("bench", "checkpoints", "drill", "lighthouse", "rehearse", "rollback", "top")
+TESTED_ELSEWHERE = ("bench", "checkpoints", "drill", "lighthouse", "rehearse", "rollback", "run", "stop", "top")
 
 
 def roles(c: Cluster) -> dict[str, str]:

@@ -36,6 +36,10 @@ def put_first(finder: Any) -> None:
     sys.meta_path[:] = [finder, *(each for each in sys.meta_path if each is not finder)]
 
 
+def take_out(finder: Any) -> None:
+    sys.meta_path.remove(finder)
+
+
 def _is_begun(module: ModuleType | None) -> bool:
     return bool(getattr(getattr(module, "__spec__", None), "_initializing", False))
 

@@ -18,6 +18,7 @@ import torch.cuda.graphs
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 
 from lmres.adapters.interpose import patches, table
+from lmres.adapters.interpose.imports import take_out
 from lmres.adapters.runtime import graphs
 from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.runtime.reporter import report_modules
@@ -133,7 +134,7 @@ class StepCounter:
             session.send(FirstStep(step))
         elif self._made == 2 and session.import_order in sys.meta_path:  # a program that execs must not start warm
             report_modules(session)
-            sys.meta_path.remove(session.import_order)
+            take_out(session.import_order)
 
     def _report_open_files(self) -> None:
         """Report the files that the program keeps open, if they have changed."""
