@@ -31,7 +31,7 @@ class Arriving:
     def __init__(self, tensor: torch.Tensor) -> None:
         with cuda.device(tensor.device):
             self._value = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=True)
-            self._value.copy_(tensor, non_blocking=True)
+            self._value.copy_(tensor.detach(), non_blocking=True)
             self._event = cuda.Event()
             self._event.record(cuda.current_stream(tensor.device))
 

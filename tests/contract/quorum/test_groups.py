@@ -388,10 +388,10 @@ def test_no_thread_connects_any_more_when_the_process_ends(monkeypatch: pytest.M
             GlooGroup(Frozen(store, "/2/0/control/"), 1, 2)
 
     other = threading.Thread(target=freeze, daemon=True)
-    other.start()
     epochs = Epochs(me)
     here = Replicas(epochs, lambda prefix: RunStore(store.clone(), f"/{prefix}"), ReplicaRules(size=2))
     here.enter(Entering(holds=HeldState.ALIKE))
+    other.start()  # not earlier, or the epoch with the frozen member may be the one that is entered
     RunStore(store.clone(), "/2/0/control/").wait(["0/0"])
     time.sleep(0.2)
     here.stop()

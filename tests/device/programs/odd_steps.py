@@ -97,7 +97,9 @@ def not_sealed_before_the_step_on_the_host():
 
 
 def sealed_before_the_step_with_two_optimizers_on_the_device():
-    assert sealed_within_their_steps("cuda", (2, 2)) == NOTES.sealed[1:] != []  # the first is checked until the step
+    """The first snapshot is checked until the step. If that is slow, it is sealed in the next one."""
+    early = sealed_within_their_steps("cuda", (2, 2))
+    assert [step for step in early if step != NOTES.sealed[0]] == NOTES.sealed[1:] != [], (early, NOTES)
 
 
 def not_sealed_while_a_backward_may_reach_behind_it():
