@@ -39,6 +39,7 @@ def _after(delay_s: float, work: Callable[..., Any], *arguments: Any) -> Any:
 
 def main(argv: list[str]) -> None:
     folder = Path(argv[1]).parent
+    ranks._QUICK_BYTES = 0  # the digest of a large state is never computed in the loop
 
     def held_by(gate: str, work: Callable[..., Any]) -> Callable[..., Any]:
         def held(*arguments: Any, **named: Any) -> Any:
