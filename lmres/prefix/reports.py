@@ -10,10 +10,10 @@ import json
 import os
 import re
 import socket
-import struct
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
+from lmres.gemini.wire.unix import peer
 from lmres.link.environment import RUN_VARIABLE
 
 MESSAGE_BYTES = 1 << 16
@@ -57,10 +57,10 @@ def own_folders() -> list[str]:
 
 def peer_pid(connection: socket.socket) -> int:
     """Return the process at the other end. Raises PermissionError if it is another user's."""
-    pid, uid, _ = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+    pid, uid = peer(connection)
     if uid != os.geteuid():
         raise PermissionError(f"the process {pid} belongs to the user {uid}")
-    return int(pid)
+    return pid
 
 
 def report(name: str, kind: str, text: str = "") -> str | None:
