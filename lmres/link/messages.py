@@ -147,6 +147,38 @@ class NotFinite(LinkMessage, frozen=True):
     step: Count
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Trouble:
+    """Bad numbers that began at ``step``, or at the earliest after the step ``since``.
+
+    - ``nonfinite``: a parameter is NaN or infinite.
+    - ``spike``: the loss stays far above its level. Its cause has lasted until the step ``until``.
+    - ``shift``: the loss has jumped once and has only fallen since, as after a change of the data.
+    """
+
+    kind: Literal["nonfinite", "spike", "shift"]
+    since: int
+    step: int
+    until: int = 0
+
+
+class BadNumbers(LinkMessage, frozen=True):
+    """The worker has found a ``trouble``. ``ranks``: those on which it began, if they are known."""
+
+    trouble: Trouble
+    detail: Text
+    ranks: tuple[Count, ...] = ()
+
+
+class Losses(LinkMessage, frozen=True):
+    """The losses of the steps up to ``step``, from one rank of the run. None: it was not finite, or there was none.
+    ``update``: how far that step has moved a sample of the parameters, as the root of the mean square."""
+
+    step: Count
+    losses: tuple[float | None, ...]
+    update: Number | None = None
+
+
 class CannotSeek(LinkMessage, frozen=True):
     """Why a resume would reach only the level ``state``; empty if there is no reason any more."""
 

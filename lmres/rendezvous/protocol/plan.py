@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from lmres.gemini.protocol.inventory import Doubt
+from lmres.link.messages import Trouble
 from lmres.scout.failures import Recorded
 from lmres.scout.hangs.localize import Suspect
 
@@ -56,6 +57,7 @@ class Cause:
     - ``output``: the last lines that it printed, if torchrun writes them to a file.
     - ``has_leaked``: its memory has grown with its steps until it was killed or got no more.
     - ``cold_start_ms``: how long the first workers of its node took until their first step or failure.
+    - ``trouble``: for ``bad_numbers``, what was found. ``step`` is then the one at which it began.
     """
 
     failure_class: Recorded
@@ -78,10 +80,11 @@ class Cause:
     output: tuple[str, ...] = ()
     has_leaked: bool = False
     cold_start_ms: int = 0
+    trouble: Trouble | None = None
 
     def headline(self) -> str:
         """Return the rank or node and what happened to it, in one line."""
-        if not self.node_id or self.suspects:  # the detail names them
+        if not self.node_id or self.suspects or self.trouble:  # the detail names them
             return plain_text(self.detail)
         place = f"rank {self.rank} on {self.node_id}" if self.rank is not None else f"node {self.node_id}"
         is_ours = self.exception is not None and self.exception.type_name.startswith("lmres.errors.")
@@ -190,6 +193,8 @@ class Plan:
     - ``crawls``: the failures in a row that each came only a step or two after the one before.
     - ``run_failures``: the failures of the run so far, within ``run_ms``. The interval of snapshots follows them.
     - ``rollback``: nothing has failed; the operator has asked for ``recovery_step``.
+    - ``skipped``: the first and the last step of each stretch whose updates are left out, from all plans and jobs.
+    - ``troubles``: the recent bad numbers for which the run has gone back (``planner/numbers.py``).
     - ``time``: what the clock of the committing agent showed (Unix seconds). It is only for display.
     - ``is_finished``: a job has ended well at ``recovery_step``. With ``writers``, the files get a mark that says so.
     - ``writers``: with ``stop``, rank to the node that writes the state of ``recovery_step`` to files before it ends.
@@ -252,6 +257,8 @@ class Plan:
     checks_hosts: bool | None = None
     crawls: int | None = None
     run_failures: int | None = None
+    skipped: tuple[tuple[int, int], ...] = ()
+    troubles: tuple[Trouble, ...] = ()
     time: float | None = None
 
     def __post_init__(self) -> None:
