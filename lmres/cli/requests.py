@@ -57,6 +57,8 @@ def configure(name: str, parser: argparse.ArgumentParser) -> None:
     else:
         if name == "rollback":
             add("step", metavar="STEP", type=between(int, 1, 10**15), help="a step that lmres checkpoints list shows")
+            text = "leave out the updates of the next N steps, also in later recoveries and jobs (default: 0)"
+            add("--skip", metavar="N", default=0, type=between(int, 0, 10**9), help=text)
         text = "how long to wait for the result (default: 900 s)"
         add("--wait", metavar="SECONDS", default=900.0, type=seconds, help=text)
     add("--reason", metavar="TEXT", help="reason, shown by lmres status and in the logs")
@@ -72,7 +74,7 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
             result = rehearse(observer, reason, arguments.wait)
             has_succeeded = result.level == "exact"
         elif name == "rollback":
-            result = roll_back(observer, arguments.step, reason, arguments.wait)
+            result = roll_back(observer, arguments.step, reason, arguments.wait, arguments.skip)
             has_succeeded = result.rolled_back
         elif name == "stop":
             result = stop_run(observer, reason, discard=arguments.discard)

@@ -163,11 +163,13 @@ class Trouble:
 
 
 class BadNumbers(LinkMessage, frozen=True):
-    """The worker has found a ``trouble``. ``ranks``: those on which it began, if they are known."""
+    """The worker has found a ``trouble``. ``ranks``: those on which it began, if they are known.
+    ``waits``: the worker has stopped, and waits for a plan."""
 
     trouble: Trouble
     detail: Text
     ranks: tuple[Count, ...] = ()
+    waits: bool = False
 
 
 class Losses(LinkMessage, frozen=True):

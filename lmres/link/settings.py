@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from typing import Literal
 
@@ -68,6 +69,18 @@ class ResumeSettings:
     """The program has raised in the set-up of the last attempt."""
     is_rehearsal: bool = False
     """The earlier process has gone on beyond ``resume_step`` only to leave steps that can be compared."""
+    on_nonfinite: str = "report"
+    on_spike: str = "report"
+    """These two are those of the policy's ``recovery``."""
+    careful_since: int = 0
+    careful_until: int = 0
+    """The last bad numbers for which the run has gone back began after the first of these steps, and by the second."""
+    skipped: Sequence[Sequence[int]] = ()
+    """The first and the last step of each stretch whose updates are left out."""
+
+    @property
+    def repeats_trouble(self) -> bool:
+        return self.resume_step < self.careful_until
 
     def encode(self) -> str:
         return json.dumps(asdict(self))

@@ -20,6 +20,7 @@ from lmres.policy.messages import shown
 from lmres.rendezvous.protocol.levels import RESTORED, lowest
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner.fallback import is_unproved
+from lmres.rendezvous.protocol.planner.numbers import left_out
 from lmres.rendezvous.protocol.planner.restarts import Request, obstacle_to_pause, obstacle_to_rollback, why_declined
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.records import Recovered, Rehearsal, Rollback
@@ -205,8 +206,8 @@ def _no_rehearsal(run_id: str, reason: str) -> RehearsalResult:
 # -- a rollback -------------------------------------------------------------------------------------------------------
 
 
-def roll_back(observer: Observer, step: int, reason: str, timeout_s: float) -> RollbackResult:
-    """Ask for a rollback and return its result. Raises NoSuchRun.
+def roll_back(observer: Observer, step: int, reason: str, timeout_s: float, skip: int = 0) -> RollbackResult:
+    """Ask for a rollback after which ``skip`` updates are left out, and return its result. Raises NoSuchRun.
 
     A request that no plan has followed is withdrawn after ``timeout_s``, and if the command is interrupted.
     """
@@ -217,8 +218,9 @@ def roll_back(observer: Observer, step: int, reason: str, timeout_s: float) -> R
         # A host that can not reach the vaults may still ask: if the step goes before they freeze, the run declines.
         with suppress(VaultError):
             held.enter_context(RunVaults.of(observer.run, view).hold(step))
-        snapshot, request = _ask(observer, Rollback(number=1, generation=view.generation, step=step, reason=reason))
-        if request.step != step:
+        wanted = Rollback(number=1, generation=view.generation, step=step, reason=reason, skip=skip or None)
+        snapshot, request = _ask(observer, wanted)
+        if (request.step, request.skip) != (step, wanted.skip):
             return _no_rollback(run_id, step, f"a rollback to step {request.step} is under way ({request.reason})")
         try:
             return _await_result(observer, snapshot, request, rollback_result, timeout_s)
@@ -250,6 +252,7 @@ def rollback_result(view: View, request: Rollback, run_id: str, ended: str = "")
         message += f", at the level {worst.level}" if worst.level else ""
         message += f", in {total_s:.1f} s" if total_s is not None else ""
         message += f": {worst.reason}" if worst.reason else ""
+        message += f"; {left_out(((request.step + 1, request.step + request.skip),))}" if request.skip else ""
         message += f"; the state of step {found.set_aside_step} is set aside in files" if found.set_aside_step else ""
         return replace(found, rolled_back=True, level=worst.level or None, total_s=total_s, message=message)
     return _restarted(run_id, plans[0], f"not all workers have made a step {ended}") if ended else None

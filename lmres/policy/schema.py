@@ -332,7 +332,18 @@ class Policy(Section):
         """Where the older states are to which a run goes back after a fault that replay finds."""
         files = self.checkpoint.durable
         has_checkpoints = files.directory is not None and (files.interval_s or files.interval_steps)
-        return "nothing" if not self.vaults_compare_replays else "checkpoints" if has_checkpoints else "snapshots"
+        if self.vaults_compare_replays and has_checkpoints:
+            return "checkpoints"
+        return "snapshots" if self.vaults_compare_replays and self.recovery.on_spike != "skip" else "nothing"
+
+    @property
+    def keeps_older_snapshots(self) -> bool:
+        """Whether each rank needs two more buffers: for replay, or to go back to before a spike of the loss."""
+        return self.replay_keeps == "snapshots" or self.recovery.on_spike == "skip"
+
+    def problems(self) -> Iterator[tuple[str, str]]:
+        if self.recovery.on_spike == "skip" and self.mode == "quorum":
+            yield "recovery.on_spike", "found skip; allowed with mode: quorum: report, since replicas do not go back"
 
 
 def parse_policy(text: str, *, source: str) -> Policy:

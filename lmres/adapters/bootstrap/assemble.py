@@ -101,6 +101,7 @@ def build(
         on_step=stepped,
         on_problem=report.off,
         limit=Limits(LIMIT_S, lambda: PAUSE_ROUNDS * vault.round_s),
+        skipped=settings.skipped,
     )
     for ours in (ProgramEngine.forward, ProgramEngine.attempted, ProgramEngine.before_step):
         untraced(ours.__code__, all_below=True)

@@ -31,6 +31,7 @@ from lmres.adapters.program.boundaries import CROSSED, STEPLESS, STEPLESS_FORWAR
 from lmres.adapters.program.loop_end import Exit
 from lmres.adapters.program.registry import ProgramObjects, Roots, WeakRegistry
 from lmres.adapters.program.route import LoopWatch
+from lmres.adapters.program.skips import SkippedSteps
 from lmres.adapters.runtime import graphs
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.runtime.profiling import profiled
@@ -66,7 +67,9 @@ class Protection(Protocol):
     def at_forward(self, frame: FrameType, arguments: Arguments, *, is_in_loop: bool) -> None: ...
     def note_difference(self, reason: str) -> None: ...
     def at_work(self) -> None: ...
-    def at_backward(self, tensors: Sequence[torch.Tensor]) -> None: ...
+    def at_backward(self, tensors: Sequence[torch.Tensor], *, is_of_loss: bool) -> None: ...
+    def updated(self, optimizer: torch.optim.Optimizer | None, *, is_new: bool) -> None: ...
+    def check_numbers(self) -> None: ...
     def stepped(self, step: int) -> None: ...
     def wants_head(self, step: int) -> bool: ...
     def at_boundary(self, step: int, moment: Moment | None) -> None: ...
@@ -175,6 +178,7 @@ class ProgramEngine(ReleasedEngine):
         on_step: Gets each new step.
         on_problem: Gets why protection ends.
         limit: Bounds the time of everything that ``guarded`` runs.
+        skipped: The first and the last step of each stretch whose updates are left out.
     """
 
     def __init__(
@@ -184,6 +188,7 @@ class ProgramEngine(ReleasedEngine):
         on_step: Callable[[int], None],
         on_problem: Callable[[str], None],
         limit: AbstractContextManager[None] | None = None,
+        skipped: Iterable[Sequence[int]] = (),
     ) -> None:
         self.resume_step = resume_step
         self.learned: dict[str, Any] = {}
@@ -196,6 +201,7 @@ class ProgramEngine(ReleasedEngine):
         self.objects = ProgramObjects()
         self.loops = LoopWatch(self._left_loop, lambda: self.learned.update({ROUND_BEGAN: self.steps}))
         self.boundaries = Boundaries()
+        self.skips = SkippedSteps(skipped, self.objects)
         self.checkpointer: Protection | None = None
         self.resumer: ResumeListener | None = None
         self.replica: Replica | None = None
@@ -307,6 +313,8 @@ class ProgramEngine(ReleasedEngine):
             self.give_up(STEPLESS)
         if self.checkpointer is not None:
             self.checkpointer.at_work()
+        if self.skips and self.phase == "live":
+            self.tried("its buffers cannot be kept", self.skips.at_forward, self.steps)
 
     def _first_forward(self, frame: FrameType, arguments: Arguments) -> None:
         is_in_loop = bool(self.tried("its loops cannot be inspected", self.loops.at_forward, frame))
@@ -369,8 +377,13 @@ class ProgramEngine(ReleasedEngine):
         had_forward, self.rounds.has_forward = self.rounds.has_forward, False
         self.rounds.stepped_by = -1 if optimizer is None else self.objects.optimizers.use(optimizer, self.steps)
         self.boundaries.note_step(self.rounds.stepped_by, had_forward=had_forward)
-        if self.rounds.add(self.rounds.stepped_by):
-            self.steps = self.rounds.count
+        is_new = self.rounds.add(self.rounds.stepped_by)
+        self.steps = self.rounds.count if is_new else self.steps
+        if self.skips:
+            self.tried("its buffers cannot be put back", self.skips.stepped, self.steps)
+        if self.checkpointer is not None and self.phase == "live":
+            self.checkpointer.updated(optimizer, is_new=is_new)
+        if is_new:
             self.rounds.evaluation_counts |= self.phase == "setup" or not had_forward
             if self.phase == "setup" and self.checkpointer is not None and self.steps >= BLIND_STEPS:
                 self.give_up(f"{self.steps} {BLIND}")
@@ -381,6 +394,14 @@ class ProgramEngine(ReleasedEngine):
         if self.replica is not None or (self.checkpointer is not None and self.checkpointer.wants_head(self.steps)):
             self.stop_at_head()
         self.loops.end.renew()
+
+    def is_skipped(self, optimizer: torch.optim.Optimizer | None) -> bool:
+        """Return whether the step that this optimizer is about to make is skipped. None: it is inside a framework's."""
+        if not self.skips or self.phase != "live" or self.inside >= ASIDE:
+            return False
+        stepped = self.rounds.stepped
+        is_new = optimizer is None or not stepped or self.objects.optimizers.use(optimizer, self.steps) in stepped
+        return self.steps + is_new in self.skips
 
     def stop_at_head(self) -> None:
         """Let the boundary after the last step be at the head of the loop, if it is still to come."""
@@ -430,6 +451,8 @@ class ProgramEngine(ReleasedEngine):
 
     def ended(self) -> None:
         """Handle the end of the program."""
+        if self.checkpointer is not None and self.phase == "live":
+            self.checkpointer.check_numbers()
         self.objects.report_drops(None)  # from now on Python drops everything
         self.loops.end.stop()
         self.loops.stop_tracing()

@@ -6,7 +6,6 @@ patched, and a forked child switches the patches off. If an optimizer contains o
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import inspect
 import sys
@@ -102,9 +101,11 @@ def _tensors(output: object) -> Iterator[torch.Tensor]:
 
 
 class _InnerStep:
-    """Holds the last optimizer that has stepped inside a call of torch, such as a backward with hooks."""
+    """Holds the last optimizer that has stepped inside a call of torch, such as a backward with hooks.
+    ``has_outer``: the step of another optimizer runs, and is not left out."""
 
     optimizer: Any = None
+    has_outer = False
 
 
 def patch_steps(engine: ProgramEngine) -> None:
@@ -170,7 +171,7 @@ def _count_backwards(engine: ProgramEngine, inner: _InnerStep) -> None:
         if site in stepping:
             engine.before_step()
         if engine.checkpointer is not None:
-            engine.checkpointer.at_backward(args[0])
+            engine.checkpointer.at_backward(args[0], is_of_loss=bool(kwargs.get("accumulate_grad")))
         inner.optimizer = None
         with engine.ours:
             result = original(*args, **kwargs)
@@ -201,19 +202,30 @@ def _step(engine: ProgramEngine, inner: _InnerStep, original: Callable[..., Any]
             return original(self, *args, **kwargs)
         if engine.inside or threading.get_ident() != main:
             inner.optimizer = self
-            return original(self, *args, **kwargs)
+            return None if not inner.has_outer and engine.is_skipped(None) else original(self, *args, **kwargs)
         changing = None if calls_another else self
         has_closure = args and callable(args[0]) and not isinstance(args[0], torch.nn.Module)
         closure = kwargs.get("closure", args[0] if has_closure else None)
         if closure is None or is_outer:
             engine.before_step(changing if closure is None else None)
+        closure = closure and functools.partial(_call_closure, engine, changing, closure)
         if closure is not None and "closure" in kwargs:
-            kwargs["closure"] = functools.partial(_call_closure, engine, changing, closure)
+            kwargs["closure"] = closure
         elif closure is not None:
-            args = (functools.partial(_call_closure, engine, changing, closure), *args[1:])
+            args = (closure, *args[1:])
         attempts = engine.rounds.attempts
-        with contextlib.nullcontext() if is_outer else engine.ours:
+        if is_outer:
             result = original(self, *args, **kwargs)
+        elif engine.is_skipped(self):
+            with torch.enable_grad():
+                result = closure and closure()
+        else:
+            with engine.ours:
+                inner.has_outer = True
+                try:
+                    result = original(self, *args, **kwargs)
+                finally:
+                    inner.has_outer = False
         if not is_outer or engine.rounds.attempts == attempts:
             engine.attempted(self)
         return result

@@ -45,10 +45,13 @@ class StepComparison:
         self._standing: list[int] = []
         """For each repeated step, the tensors that changed in it before the restart and have not now."""
 
-    def expect(self, process: int) -> None:
-        """Read what this earlier process has left. It stays for the next attempt, until ``forget``."""
+    def expect(self, process: int, until: float = math.inf) -> None:
+        """Read what this earlier process has left, up to a step. It stays for the next attempt, until ``forget``."""
         self._hashes.continue_as(process)
-        self._expected = {subject: self._hashes.of(process, subject) for subject in SUBJECTS}
+        self._expected = {
+            subject: {step: number for step, number in self._hashes.of(process, subject).items() if step <= until}
+            for subject in SUBJECTS
+        }
 
     def begin(self, step: int, weights: int) -> None:
         """Note the restored step, and the hash of its weights."""

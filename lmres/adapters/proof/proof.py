@@ -20,6 +20,7 @@ ordinary checkpoint would change both.
 from __future__ import annotations
 
 import functools
+import math
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -137,8 +138,9 @@ class ResumeProof:
 
     def expect(self, process: int) -> None:
         """Compare the next steps with those of this earlier process, unless they may have been computed wrongly."""
-        if process and not self._settings.distrusts_log:
-            self._comparison.expect(process)
+        settings = self._settings
+        if process and not settings.distrusts_log:
+            self._comparison.expect(process, settings.careful_since if settings.repeats_trouble else math.inf)
 
     def restored(self, step: int, sample: int | Late, way: str = "writing back", can_read_again: bool = False) -> None:
         """Judge the restore of this step after each of the next steps.

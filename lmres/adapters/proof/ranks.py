@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import time
 from collections.abc import Iterable, Sequence
 from datetime import timedelta
@@ -17,9 +18,12 @@ import torch
 from lmres.errors import ResumeError
 
 BEGINS, NAMES, SAVED = "lmres/begins", "lmres/names", "lmres/saved"
-FETCHING = "lmres/fetching"
+FETCHING, BAD_LOSS, HAS_LOSS = "lmres/fetching", "lmres/bad loss", "lmres/has loss"
+MAX_NAMED = 16
 LATE_BY = 1.1
 WAIT = timedelta(seconds=20)
+_bad_losses: list[int] = []
+"""A step and its ranks, as this process has last seen them in the store."""
 
 
 def decides() -> bool:
@@ -108,6 +112,42 @@ def note_fetching() -> None:
     if has_others():
         with contextlib.suppress(RuntimeError):  # without the store they do not wait either
             _store().add(FETCHING, 1)
+
+
+def own() -> int:
+    return int(os.environ.get("RANK", "0"))
+
+
+def judges_loss(updates: int) -> bool:
+    """Return whether this rank, which has a loss, speaks for the run. That is rank 0. If that has said nothing in the
+    first few ``updates``, it is the last rank, which ends a pipeline."""
+    with contextlib.suppress(RuntimeError):  # a rank has died, which the agents handle
+        if has_others() and _rank() == 0:
+            _store().set(HAS_LOSS, "yes")
+        elif has_others() and updates == 3 and _rank() == torch.distributed.get_world_size() - 1:
+            return not _store().check([HAS_LOSS])
+    return own() == 0
+
+
+def note_bad_loss(steps: int) -> None:
+    """Tell the other ranks that the loss here was not finite after so many steps. Only the last such step is kept."""
+    known = _bad_losses[:] = [steps]
+    with contextlib.suppress(RuntimeError):
+        text = ""
+        while own() not in known[1:] and len(known) <= MAX_NAMED:
+            wanted = json.dumps([*known, own()])
+            text = _store().compare_set(BAD_LOSS, text, wanted).decode() if has_others() else wanted
+            found = json.loads(text)
+            known = _bad_losses[:] = found if found[0] == steps else [steps]
+
+
+def with_bad_loss(steps: int) -> tuple[int, ...]:
+    """Return the ranks that have told that for this step, ``MAX_NAMED`` at most."""
+    found = _bad_losses
+    with contextlib.suppress(RuntimeError):
+        if has_others() and _store().check([BAD_LOSS]):
+            found = json.loads(_store().get(BAD_LOSS))
+    return tuple(sorted(found[1:])) if found[:1] == [steps] else ()
 
 
 def _awaited(key: str, fetching: int = 0) -> bytes:

@@ -144,6 +144,13 @@ class ReplicaEngine:
         """Keep the variables that only this rank changes. ``OwnVariables`` explains the arguments."""
         self._variables = OwnVariables(self._parts, store, in_thread, rank, ranks)
 
+    def check_numbers(self) -> None:
+        """End this worker if bad numbers have damaged its parameters."""
+        self._parts.checkpointer.check_numbers()
+
+    def call_before_bad_end(self, call: Callable[[], None]) -> None:
+        self._parts.checkpointer.before_bad_end = call
+
     def end_protection(self, reason: str) -> None:
         """Take no more snapshots, and report why."""
         if self.is_protected:

@@ -77,7 +77,7 @@ class ResumeAttempt:
     @property
     def keeps_step(self) -> bool:
         """Whether the snapshot counts although the program has saved a later step."""
-        return self.settings.distrusts_log or self.settings.is_rehearsal
+        return self.settings.distrusts_log or self.settings.is_rehearsal or self.settings.repeats_trouble
 
     @property
     def stop(self) -> Stop:

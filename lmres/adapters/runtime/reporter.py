@@ -72,6 +72,17 @@ class Reporter:
             self._nonfinite_reported = True
             self._session.send(messages.NotFinite(step))
 
+    def send(self, message: messages.Losses | messages.BadNumbers) -> None:
+        self._session.send(message)
+
+    def end_for(self, found: messages.BadNumbers) -> None:
+        """Report this, and end the process once the agent has a plan. One that has crashed ends by itself."""
+        self._session.send(found)
+        if not self._session.crashing:
+            self._session.note_crash()
+            self._session.hold()
+            os._exit(1)
+
     def off(self, reason: str) -> None:
         self._session.send(messages.ProtectionLost(reason))
 

@@ -17,6 +17,7 @@ from lmres.adapters.capture.arriving import Guess
 from lmres.adapters.capture.collect import Collector
 from lmres.adapters.capture.layout import plan_layout
 from lmres.adapters.capture.state import CollectedState
+from lmres.adapters.numbers.watch import NumberWatch
 from lmres.adapters.program.engine import Arguments, Moment, ProgramEngine
 from lmres.adapters.program.outputs import places
 from lmres.adapters.proof import ranks
@@ -67,10 +68,15 @@ class Checkpointer(ReleasedCheckpointer):
         """The objects that the program has added, by name."""
         self.objection: Callable[[FrameType], str] = lambda frame: ""
         """Returns why the state at a boundary must not be captured."""
+        self.before_bad_end: Callable[[], None] = lambda: None
+        """Called before bad numbers end this worker."""
         self._engine, self._report, self._contents, self._hashes, self._proof = engine, report, contents, hashes, proof
         self.replays = ReplayRunner(engine, settings, vault, report)
         self._schedule = SnapshotSchedule(settings, vault, on_intervals=self.replays.set_intervals)
-        self._writer = SnapshotWriter(engine, vault, report, self._schedule, hashes, topology=settings.topology)
+        self.numbers = numbers = NumberWatch(engine, settings, report)
+        self._writer = SnapshotWriter(
+            engine, vault, report, self._schedule, hashes, numbers, topology=settings.topology
+        )
         self._pause = WorkerPause(report, round_s=lambda: vault.round_s)
         self._collector, self._gradients, self._background = Collector(), Gradients(engine), BackgroundWork()
         self._unstarted = own if settings.steps_made else None
@@ -80,6 +86,7 @@ class Checkpointer(ReleasedCheckpointer):
         self._objected = self._unsought = ""
         own.on_save = self._after_own_save
         own.before_save.append(self._background.note_save)
+        own.before_save.append(lambda _: self.check_numbers() if engine.phase == "live" and engine.outside() else None)
 
     @property
     def saved_step(self) -> int:
@@ -183,14 +190,18 @@ class Checkpointer(ReleasedCheckpointer):
 
     def at_work(self) -> None:
         """Seal a capture whose copy has ended, unless a forward or a backward of this step may still withdraw it."""
+        if self.numbers.is_overdue and not graphs.is_recording():
+            self.check_numbers()
         if self._writer.state is not WriterState.COPYING or self._gradients.are_watched or graphs.is_recording():
             return
         if not self._engine.boundaries.may_be_crossed(len(self._engine.objects.optimizers)):
             self._guarded(self._writer.seal_early)
 
-    def at_backward(self, tensors: Sequence[torch.Tensor]) -> None:
-        """Handle the beginning of a backward from these tensors."""
+    def at_backward(self, tensors: Sequence[torch.Tensor], *, is_of_loss: bool) -> None:
+        """Handle the beginning of a backward from these tensors. ``is_of_loss``: it adds to the gradients."""
         self.at_work()
+        if is_of_loss and self._engine.phase == "live" and not graphs.is_recording():
+            self._watch(lambda: self.numbers.at_backward(tensors))
         if self._engine.steps < self._hashes.until and not graphs.is_recording():
             self._guarded(lambda: self._proof.note_loss(tensors))
 
@@ -201,8 +212,12 @@ class Checkpointer(ReleasedCheckpointer):
         if self._writer.state is WriterState.COPYING:
             self._guarded(self._writer.seal_if_done)
 
+    def updated(self, optimizer: torch.optim.Optimizer | None, *, is_new: bool) -> None:
+        """Handle the end of each optimizer's step. ``is_new``: it is this step's first, and ``stepped`` follows."""
+        self._watch(lambda: self.numbers.updated(self._engine.steps, optimizer, is_new=is_new))
+
     def stepped(self, step: int) -> None:
-        """Handle the end of an optimizer step."""
+        """Handle the end of a step."""
         self._schedule.stepped()
         try:
             if step <= self._hashes.until:
@@ -223,8 +238,21 @@ class Checkpointer(ReleasedCheckpointer):
 
     # -- the engine's other reports ------------------------------------------------------------------------------------
 
+    def check_numbers(self) -> None:
+        """End this worker if bad numbers have damaged its parameters. The program is about to use them."""
+        if self._engine.is_protected:
+            self._watch(self.numbers.check)
+
+    def _watch(self, work: Callable[[], None]) -> None:
+        self._guarded(work)
+        found, self.numbers.found = self.numbers.found, None
+        if found is not None:
+            self._guarded(self.before_bad_end)
+            self._report.end_for(found)
+
     def forget(self) -> None:
         """Drop references to the program's objects: it has a new model, and may have dropped another."""
+        self.numbers.readings.forget()
         self._contents.forget()
         self._collector.forget()
         self._guarded(self._contents.structure.look)
@@ -236,6 +264,7 @@ class Checkpointer(ReleasedCheckpointer):
 
         The program may need their memory at once. This may run at any moment, also in another thread.
         """
+        self.numbers.readings.forget()
         self._contents.forget()
         self._collector.forget()
         if self._engine.outside():
@@ -251,6 +280,7 @@ class Checkpointer(ReleasedCheckpointer):
         while self._writer.state is WriterState.COPYING and time.monotonic() < end_s:
             time.sleep(POLL_S)
             self._guarded(self._writer.seal_if_done)
+        self._watch(lambda: self.numbers.check(waits=False))
 
     # -- taking a snapshot ---------------------------------------------------------------------------------------------
 

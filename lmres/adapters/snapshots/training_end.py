@@ -72,6 +72,8 @@ class TrainingEnd:
             self._report.loop_ended(step, is_stopped=Stop.of(engine.learned, step).cause == "clock")
         elif self._captured_at != step:
             self._capture(self._causes.of, frame, found)
+        if found.is_counted or not checkpointer.numbers.has_just_begun:
+            checkpointer.check_numbers()
         if signals is not None:
             signals.has_trained = True
             signals.deliver(frame)

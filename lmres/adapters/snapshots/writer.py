@@ -17,6 +17,7 @@ from lmres.adapters.capture.arriving import Guess
 from lmres.adapters.capture.copy import Copier, PendingCopy
 from lmres.adapters.capture.layout import Layout, equals, plan_layout
 from lmres.adapters.capture.state import CollectedState
+from lmres.adapters.numbers.watch import NumberWatch
 from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.proof.step_hashes import StepHashes
 from lmres.adapters.replay import machine
@@ -106,6 +107,7 @@ class SnapshotWriter:
         report: Reporter,
         schedule: SnapshotSchedule,
         hashes: StepHashes,
+        numbers: NumberWatch,
         *,
         topology: str,
     ) -> None:
@@ -113,7 +115,7 @@ class SnapshotWriter:
         self.nonfinite_step = -1
         """The last step that has no snapshot because its parameters are not finite."""
         self._engine, self.vault, self._report = engine, vault, report
-        self._schedule, self._hashes, self._topology = schedule, hashes, topology
+        self._schedule, self._hashes, self._numbers, self._topology = schedule, hashes, numbers, topology
         self._reservation = _Reservation()
         self._capture: _Capture | None = None
         self._sealed: deque[int] = deque(maxlen=MAX_SEALED)
@@ -154,7 +156,7 @@ class SnapshotWriter:
         """Capture exactly this step. Call it until it returns True: see ``WorkerVault.poll_forced``."""
         self.seal()
         return self.vault.poll_forced(
-            step, lambda: self.capture(step, collect) and self.seal(), waits_for_copies=waits_for_copies
+            step, lambda: self.capture(step, collect) and self.seal(is_forced=True), waits_for_copies=waits_for_copies
         )
 
     def capture(self, step: int, collect: Collect) -> bool:
@@ -225,22 +227,28 @@ class SnapshotWriter:
         if capture is not None and capture.copy.can_finish_early and all(each.is_there for each in capture.guesses):
             self.seal()
 
-    def seal(self) -> bool:
+    def seal(self, *, is_forced: bool = False) -> bool:
         """Finish the present capture, if there is one. Return whether the vault has got it.
 
-        It is discarded if it is torn, not finite, withdrawn or wrongly guessed.
+        It is discarded if it is torn, not finite, withdrawn or wrongly guessed. Unless it is forced, also if NaN
+        may soon follow from it.
         """
         capture, self._capture = self._capture, None
         if capture is None:
             return False
         copied = capture.copy.finish()
-        if not settle_all(capture.guesses) or capture.is_withdrawn or copied.torn or not copied.finite:
+        numbers, step = self._numbers, capture.step
+        is_good = numbers.accepts(step, finite=copied.finite, all_finite=copied.all_finite)
+        is_good |= is_forced and copied.finite
+        if not settle_all(capture.guesses) or capture.is_withdrawn or copied.torn or not is_good:
             self.vault.discard(capture.grant)
+            if not is_good and not capture.is_withdrawn:
+                self._schedule.left_out(step)  # an extra step would be no better
             if not copied.finite and not capture.is_withdrawn:
-                self.nonfinite_step = capture.step
-                self._schedule.left_out(capture.step)  # an extra step would not be finite either
-                self.vault.report(StepNotFinite(capture.step, layout=capture.equals))
-                self._report.nonfinite(capture.step)
+                self.nonfinite_step = step
+                self.vault.report(StepNotFinite(step, layout=capture.equals, trains_on=not numbers.acts))
+                if not numbers.acts:
+                    self._report.nonfinite(step)
             return False
         blocking_ms = capture.blocked_s * 1000 + copied.blocking_ms
         snapshot = Seal(
@@ -253,6 +261,7 @@ class SnapshotWriter:
             topology=self._topology,
             blocking_ms=blocking_ms,
             checksum=copied.checksum,
+            is_calm=numbers.is_calm,
         )
         self.vault.seal(capture.grant, snapshot)
         if not self._sealed:

@@ -50,7 +50,7 @@ def check_memory(policy: Policy | None = None, state_gib: float | None = None, s
 def _factors(policy: Policy, shards: int) -> list[int]:
     """Return the factor up to each of ``_USES``."""
     replicas, files = policy.checkpoint.replicas, policy.checkpoint.durable.directory is not None
-    replay = policy.replay_keeps == "snapshots"
+    replay = policy.keeps_older_snapshots
     return [
         memory_factor(shards=shards, replicas=1, replay=False, files=False),
         memory_factor(shards=shards, replicas=replicas, replay=False, files=False),

@@ -14,8 +14,8 @@ from lmres.errors import DurableError
 from lmres.gemini.files import layout
 from lmres.gemini.files.bucket.parallel import in_parallel
 from lmres.gemini.files.place import Place
-from lmres.gemini.files.write import mark, write_snapshot
-from lmres.gemini.protocol.inventory import Copy, Key
+from lmres.gemini.files.write import mark, mark_skipped, write_snapshot
+from lmres.gemini.protocol.inventory import Copy, Key, Stretches
 from lmres.gemini.protocol.retention import Retention
 
 _WRITERS = 8
@@ -72,6 +72,8 @@ class WriteJob:
     """What stays even if the job makes room."""
     known: Copy | None = None
     """Any snapshot of this key. It names the history if ``snapshots`` is empty."""
+    skipped: Stretches = ()
+    """The steps whose updates are left out. The writer of rank 0 notes them, before the step can be complete."""
     may_remove: Callable[[], bool] = lambda: True
     """Asked before the job makes room."""
     on_progress: Callable[[], None] = lambda: None
@@ -98,6 +100,8 @@ class WriteJob:
                 layout.ban_after(self.directory, self.run_id, known, self.retention)
             except DurableError as error:
                 self._errors.append(error)
+        if any(snapshot.copy.rank == 0 for snapshot in self.snapshots):
+            mark_skipped(self.directory, self.run_id, self.skipped)
         self._mark(self.reason.marks_before)
         in_parallel(self._write, self.snapshots, min(_WRITERS, len(self.snapshots)))
         if all(snapshot.is_written for snapshot in self.snapshots):

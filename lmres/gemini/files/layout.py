@@ -4,6 +4,7 @@
 
     DIRECTORY/RUN/step-000000000200-g000003/rank-000001.safetensors    the own and the shared part
                                             rank-000001.json           the manifest: what that contains
+    DIRECTORY/RUN/skipped-120-135                                      empty: these updates are left out in each job
 
 DIRECTORY is a folder or a URL (``storage``). The files are the same in both.
 
@@ -56,7 +57,16 @@ from lmres.errors import DurableError, RecordError
 from lmres.gemini.files.damage import Damage, DamagedFile, Misplaced, UnknownFormat
 from lmres.gemini.files.place import Place, Url, place_of
 from lmres.gemini.files.storage import Storage, storage_of
-from lmres.gemini.protocol.inventory import FIRST_RANKS, PART_NAMES, Copy, Key, StatePart, Trust, complete_in_files
+from lmres.gemini.protocol.inventory import (
+    FIRST_RANKS,
+    PART_NAMES,
+    Copy,
+    Key,
+    StatePart,
+    Stretches,
+    Trust,
+    complete_in_files,
+)
 from lmres.gemini.protocol.retention import Retention
 
 MAX_PROBLEMS = 50
@@ -72,6 +82,7 @@ _ABSENT = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLON
 """Errors which prove that there is no such file."""
 _MAX_MANIFEST_BYTES = 64 << 10
 _STEP = re.compile(r"step-(\d{12,19})-g(\d{6,18})")
+_SKIPPED = re.compile(r"skipped-([1-9]\d{0,17})-([1-9]\d{0,17})")
 _RANK = re.compile(r"rank-(\d{6,18})\.(safetensors|own|log|json)")
 
 
@@ -82,6 +93,7 @@ class Scanned:
     ``unlisted``, ``unreadable``: see ``inventory.Holdings``. ``damaged``: names a snapshot that was complete once.
     ``writers``: the ranks that these manifests name as having their shared parts. ``damage``: the files to tell
     the user of, newest step first. A rank that has written nothing is among them, a directory that fails is not.
+    ``skipped``: the steps whose updates are left out.
     """
 
     copies: tuple[Copy, ...] = ()
@@ -91,6 +103,7 @@ class Scanned:
     damaged: str = ""
     writers: frozenset[int] = frozenset()
     damage: tuple[Damage, ...] = ()
+    skipped: Stretches = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -239,13 +252,16 @@ class _Reader:
     damaged: str = ""
     writers: set[int] = field(default_factory=set)
     damage: list[Damage] = field(default_factory=list)
+    skipped: list[tuple[int, int]] = field(default_factory=list)
     _unfinished: set[Place] = field(default_factory=set)
 
     def steps(self, run: Place) -> dict[Key, Place]:
         found = {}
         for folder in self.entries(run):
             key = key_of(folder)
-            if key is None:
+            if (stretch := _SKIPPED.fullmatch(folder.name)) and int(stretch[1]) <= int(stretch[2]):
+                self.skipped.append((int(stretch[1]), int(stretch[2])))
+            elif key is None:
                 self._skip_stray(folder)
             else:
                 found[key] = folder
@@ -402,6 +418,7 @@ def scan(directory: str | Place, run_id: str, ranks: Collection[int] | None = No
         damaged=reader.damaged,
         writers=frozenset(reader.writers),
         damage=tuple(sorted(reader.damage, key=lambda damage: -damage.step)[:MAX_PROBLEMS]),
+        skipped=tuple(sorted(reader.skipped)),
     )
 
 

@@ -31,7 +31,7 @@ from lmres.gemini.files.bucket.storage import Bucket
 from lmres.gemini.files.mount import make_folder, set_direct, sync, sync_folder, try_rename
 from lmres.gemini.files.place import Place, Url
 from lmres.gemini.files.storage import storage_of
-from lmres.gemini.protocol.inventory import Copy, Key
+from lmres.gemini.protocol.inventory import Copy, Key, Stretches
 
 CHUNK_BYTES = 4 << 20
 _TEMPORARY = ".part-"
@@ -87,7 +87,16 @@ def write_snapshot(
 
 def mark(directory: str | Place, run_id: str, key: Key, name: str) -> None:
     """Put an empty file in the folder of a step, also if its snapshots come only later. Raises DurableError."""
-    folder = layout.step_folder(layout.run_folder(directory, run_id), key)
+    _put(layout.step_folder(layout.run_folder(directory, run_id), key), name)
+
+
+def mark_skipped(directory: str | Place, run_id: str, stretches: Stretches) -> None:
+    """Tell later jobs that the updates of these steps are left out. Raises DurableError."""
+    for first, last in stretches:
+        _put(layout.run_folder(directory, run_id), f"skipped-{first}-{last}")
+
+
+def _put(folder: Place, name: str) -> None:
     try:
         if isinstance(folder, Path):
             make_folder(folder)

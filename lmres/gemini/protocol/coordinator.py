@@ -20,6 +20,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
+from lmres.gemini.protocol.calm import CalmKeys
 from lmres.gemini.protocol.certify import Certifier, Replayed, StateDigest
 from lmres.gemini.protocol.durable import FileOrders, Sharing, Writing, is_due
 from lmres.gemini.protocol.inventory import Key
@@ -45,7 +46,7 @@ class VaultReport:
     - ``digested``: keys for which every rank has a digest or a checksum of its shared part.
     - ``unstored``: those of them at which a rank differs from the replica that stores the shared part for it.
     - ``replays``: the newest of each rank.
-    - ``room``: whether there is memory for the kept keys.
+    - ``room``: whether there is memory for the kept keys. ``is_short``, ``is_calm``: see ``calm``.
     - ``interval``, ``replay_interval``: steps between two captures or replays that the workers ask for, 0 for none.
     - ``safe``: the newest safe key that a coordinator has named to this vault.
     - ``not_finite``: the first step at which the parameters of one of its ranks were not finite.
@@ -66,6 +67,8 @@ class VaultReport:
     unstored: frozenset[Key] = frozenset()
     replays: tuple[tuple[int, Replayed], ...] = ()
     room: bool = False
+    is_short: bool = False
+    is_calm: bool = True
     interval: int = 0
     replay_interval: int = 0
     safe: Key | None = None
@@ -105,7 +108,7 @@ class GroupVerdict:
       this differs between vaults.
     - ``in_files``: the newest key that all vaults have written. ``is_failing``: a later write has failed.
     - ``delete``: keys whose files are no longer needed, or will never be complete.
-    - ``kept``: keys older than the safe one that must not be overwritten.
+    - ``kept``: keys older than the safe one that must not be overwritten. ``calm``: those of ``CalmKeys``.
     - ``kept_files``: keys whose files stay for replay. ``anchor``: the one of these or of ``kept`` that it certifies.
     - ``replayed_share``: how much of the model replay has compared (``certify``).
     - ``verified``: the safe, kept and persisted keys whose replicas agree.
@@ -126,6 +129,7 @@ class GroupVerdict:
     is_failing: bool = False
     delete: tuple[Key, ...] = ()
     kept: tuple[Key, ...] = ()
+    calm: tuple[Key, ...] = ()
     kept_files: tuple[Key, ...] = ()
     anchor: Key | None = None
     replayed_share: float = 0.0
@@ -154,6 +158,8 @@ class _Member:
     digested: frozenset[Key] = frozenset()
     settled_step: int = -1
     not_finite: int = -1
+    is_short: bool = False
+    is_calm: bool = True
     interval: int = 0
     replay_interval: int = 0
 
@@ -208,6 +214,7 @@ class Coordinator:
     retention: Retention = Retention()  # noqa: RUF009
     has_files: bool = False
     certifier: Certifier | None = None
+    calm: CalmKeys | None = None
 
     def __post_init__(self) -> None:
         self.files = FileOrders(self.retention)
@@ -251,7 +258,8 @@ class Coordinator:
         safe, certifier = self.safe, self.certifier
         replayed = certifier.replays.kept if certifier else ()
         replayed, kept_files = ((), replayed) if certifier and certifier.in_files else (replayed, ())
-        kept = tuple(key for key in (*replayed, *sorted(self._held_keys.difference(replayed))) if safe and key <= safe)
+        older = self.calm.kept if self.calm is not None else replayed
+        kept = tuple(key for key in (*older, *sorted(self._held_keys.difference(older))) if safe and key <= safe)
         verified = certifier.states.verified & {safe, *kept, *kept_files, *self.files.persist} if certifier else ()
         # Nothing is deleted until it is known that the program can continue from the restored state.
         deletable = self.files.deletable() if safe is None or safe != self._restored else ()
@@ -273,6 +281,7 @@ class Coordinator:
             is_failing=self.files.is_failing,
             delete=tuple(key for key in deletable if key.step not in self._held_steps and key not in kept_files),
             kept=kept,
+            calm=self.calm.kept if self.calm is not None else (),
             kept_files=kept_files,
             anchor=certifier.replays.anchor if certifier and certifier.replays.anchor in kept + kept_files else None,
             replayed_share=certifier.replays.replayed_share if certifier else 0.0,
@@ -313,13 +322,13 @@ class Coordinator:
         member.digested = frozenset(filter(self._is_undecided, report.digested | member.digested))
         member.settled_step = max(member.settled_step, settled_step)
         member.interval, member.replay_interval = report.interval, report.replay_interval
+        member.is_short, member.is_calm = report.is_short, report.is_calm
         if report.not_finite is not None:
             member.not_finite = report.not_finite
         self.files.take(node_id, report.durable, report.writing)
         if self.certifier is not None:
-            self.certifier.take(
-                node_id, ranks=report.ranks, room=report.room, prints=report.prints, replays=report.replays
-            )
+            room = report.room and self.calm is None
+            self.certifier.take(node_id, ranks=report.ranks, room=room, prints=report.prints, replays=report.replays)
 
     def _accept(self, step: int) -> None:
         """Allow a capture of this step although it was skipped or aborted."""
@@ -340,6 +349,9 @@ class Coordinator:
         members = [self._heard[node_id] for node_id in self.members]
         self._find_safe(set.intersection(*(member.complete for member in members)))
         self._judge_unstored(members)
+        if self.calm is not None and self.safe is not None:
+            is_short, is_calm = any(each.is_short for each in members), all(each.is_calm for each in members)
+            self.calm.advance(self.safe, is_short=is_short, is_calm=is_calm)
         files, certifier = self.files, self.certifier
         files.judge(self.members, self.safe, self._last_finite(), certifier.replays.kept if certifier else ())
         if certifier is not None:

@@ -30,6 +30,9 @@ _MAX_OWN = 4
 _DIGEST = re.compile(r"[0-9a-f]{32}")
 _TOPOLOGY = re.compile(r"[0-9]+ ranks as ([1-9][0-9]*) nodes of ([1-9][0-9]*)")
 
+Stretches = tuple[tuple[int, int], ...]
+"""The first and the last step of each."""
+
 
 class Key(NamedTuple):
     """A captured step. Keys are ordered by step, then by origin, and equal to the plain tuple."""
@@ -165,7 +168,8 @@ class Holdings:
       no permission). Waiting does not help. A damaged file counts only if no step is complete in files.
     - ``is_partial``: the vault has looked only at the files of its own ranks, as it does in a large run.
 
-    ``group``: in ``mode: quorum``, the replica whose states the vault keeps.
+    ``group``: in ``mode: quorum``, the replica whose states the vault keeps. ``skipped``: the steps whose
+    updates are left out, as the directory says.
     """
 
     node_id: str
@@ -180,6 +184,7 @@ class Holdings:
     unreadable: str = ""
     is_partial: bool = False
     group: int | None = None
+    skipped: Stretches = ()
 
     def __post_init__(self) -> None:
         if not self.node_id or not self.incarnation:

@@ -16,7 +16,7 @@ import msgspec
 from lmres.errors import RecordError
 from lmres.gemini.protocol.certify import Replayed
 from lmres.gemini.protocol.coordinator import AgreedSteps, GroupVerdict, VaultReport
-from lmres.gemini.protocol.inventory import Copy, Doubt, Key
+from lmres.gemini.protocol.inventory import Copy, Doubt, Key, Stretches
 from lmres.gemini.protocol.pace import IntervalChoice
 from lmres.gemini.protocol.retention import Retention
 
@@ -36,6 +36,7 @@ class VaultOptions:
     - ``compare``: whether replicas are compared, and whether a key that differs is held back (``certify``).
     - ``anchors``: whether keys are kept for replay, for which each rank needs two more buffers.
     - ``anchors_in_files``: whether checkpoints are kept for replay instead.
+    - ``keeps_calm``: these two buffers keep keys from before a spike of the loss instead (``calm``).
     - ``secret_file``: other vaults must know what it contains. None: every process may connect.
     - ``ports``: the range for its two ports, (0, 0) for any.
     - ``copy_address``: its address in the network for parts, if that is another one. The port is the same there.
@@ -54,6 +55,7 @@ class VaultOptions:
     compare: Literal["off", "report", "hold"] = "off"
     anchors: bool = False
     anchors_in_files: bool = False
+    keeps_calm: bool = False
     secret_file: str | None = None
     ports: tuple[int, int] = (0, 0)
     copy_address: str | None = None
@@ -79,6 +81,7 @@ class Assignment:
     - ``safe``: the key that the generation begins from, None for step 0.
     - ``late``: this vault replaces one that died in this generation.
     - ``is_resized``: ``safe`` was captured by another number of ranks.
+    - ``skipped``: the stretches of steps whose updates are left out, for the next job.
     """
 
     generation: Count
@@ -91,6 +94,7 @@ class Assignment:
     members: tuple[str, ...] = ()
     late: bool = False
     is_resized: bool = False
+    skipped: Stretches = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -171,7 +175,7 @@ class Seal(VaultMessage):
 
     ``finite``: the parameters are. ``all_finite``: the whole shared part is. ``layout``: only ranks with the same text
     can be replicas. ``topology``: empty for that of the assignment. ``blocking_ms``: how long the program has waited
-    for the capture. ``checksum``: of the shared part, if the grant wants it.
+    for the capture. ``checksum``: of the shared part, if the grant wants it. ``is_calm``: see ``calm``.
     """
 
     step: Count
@@ -184,6 +188,7 @@ class Seal(VaultMessage):
     blocking_ms: Number = 0.0
     checksum: str = ""
     number: Count = 0
+    is_calm: bool = True
 
 
 class Discard(VaultMessage):
@@ -193,10 +198,11 @@ class Discard(VaultMessage):
 
 
 class StepNotFinite(VaultMessage):
-    """This step has no snapshot, because its parameters are not finite."""
+    """This step has no snapshot, because its parameters are not finite. ``trains_on``: the run will not go back."""
 
     step: Count
     layout: str
+    trains_on: bool = True
 
 
 class Withdraw(VaultMessage):
@@ -438,6 +444,7 @@ class Frozen(VaultMessage):
     problem: str
     unlisted: str = ""
     unreadable: str = ""
+    skipped: Stretches = ()
 
 
 class Status(VaultMessage):

@@ -126,12 +126,13 @@ class Allocator:
         copies = self.receiver.buffers.needs(after=max(self.ranks, default=-1))
         if self._knows_copies:
             self._last_copies = sum(copies)
+        options = self.services.options
         needs = MemoryNeeds(
             ranks=(*known, *guessed),
             copies=copies,
             peers=self._peers,
             expected_copies=self._last_copies,
-            replay=self.services.options.anchors and all(rank.memory.replays for rank in self.ranks.values()),
+            replay=options.keeps_calm or (options.anchors and all(rank.memory.replays for rank in self.ranks.values())),
         )
         return budget(needs, self._room.limit if self._ceiling is None else min(self._room.limit, self._ceiling[0]))
 

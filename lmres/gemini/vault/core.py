@@ -17,7 +17,7 @@ from enum import Enum, auto
 from functools import partial
 
 from lmres.gemini.protocol import messages
-from lmres.gemini.protocol.buffer_table import BufferState
+from lmres.gemini.protocol.buffer_table import BUFFERS_WITH_ANCHORS, BufferState
 from lmres.gemini.protocol.certify import StateDigest
 from lmres.gemini.protocol.coordinator import GroupVerdict, VaultReport
 from lmres.gemini.protocol.inventory import Copy, Key, StatePart, in_past, to_report
@@ -133,6 +133,7 @@ class VaultCore:
             problem="; ".join(found.problems),
             unlisted=found.unlisted,
             unreadable=found.unreadable or ("" if is_any_complete or is_partial else found.damaged),
+            skipped=found.skipped,
         )
 
     def in_memory(self) -> list[Copy]:
@@ -360,6 +361,8 @@ class VaultCore:
             interval=max((rank.pace.choice.steps for rank in ranks), default=0),
             replay_interval=max((rank.pace.choice.replay_steps for rank in ranks), default=0),
             room=comparing and all(rank.memory.has_room for rank in ranks),
+            is_short=self.allocator.budget is not None and self.allocator.budget.buffers < BUFFERS_WITH_ANCHORS,
+            is_calm=all(rank.is_calm for rank in ranks),
             safe=self.coordinator.safe,
             forced_step=max((rank.forced_step for rank in ranks), default=-1),
             accepted_step=self.coordinator.verdict.accepted_step,

@@ -12,7 +12,7 @@ from dataclasses import asdict, replace
 from functools import partial
 
 from lmres.gemini.files import layout
-from lmres.gemini.protocol.inventory import Copy, Key
+from lmres.gemini.protocol.inventory import Copy, Key, Stretches
 from lmres.gemini.protocol.messages import Assignment
 from lmres.gemini.vault.progress import SnapshotProgress
 from lmres.gemini.vault.services import Services
@@ -40,6 +40,10 @@ class KnownFiles:
         self._histories: dict[Key, dict[int, int]] = {}  # for each rank that has files
         self.listed: dict[Key, Copy] = {}
         self._changed: set[Key] = set()  # written or removed since the last listing began
+
+    @property
+    def skipped(self) -> Stretches:
+        return self.assignment.skipped if self.assignment is not None else ()
 
     def ranks(self, key: Key) -> frozenset[int]:
         """Return the ranks whose snapshots of this key are in files."""

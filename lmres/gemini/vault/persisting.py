@@ -16,7 +16,7 @@ Rules:
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from enum import Enum, auto
 from functools import partial
 from typing import TypeAlias
@@ -24,7 +24,7 @@ from typing import TypeAlias
 from lmres.errors import DurableError
 from lmres.gemini.files import layout
 from lmres.gemini.files.job import PERIODIC, SnapshotToWrite, WriteJob
-from lmres.gemini.files.write import mark
+from lmres.gemini.files.write import mark, mark_skipped
 from lmres.gemini.memory import MemoryRefused, Segment, copy_bytes
 from lmres.gemini.protocol.coordinator import GroupVerdict
 from lmres.gemini.protocol.durable import Writing, is_due
@@ -85,6 +85,9 @@ class Persister:
             self._begun = self._failed = None
             for key in list(self._waiting):
                 self._stop_waiting(key)
+        new = tuple(each for each in assignment.skipped if each not in self.files.skipped)
+        if new and 0 in assignment.ranks and (directory := self._services.options.durable_directory) is not None:
+            self._write_mark(partial(mark_skipped, directory, self._services.options.run_id, new))
         self.files.assign(assignment, history)
 
     def follow(self, verdict: GroupVerdict, ranks: Sequence[LocalRank]) -> None:
@@ -198,6 +201,9 @@ class Persister:
     def _mark(self, key: Key, name: str) -> None:
         directory, run_id = self._services.options.durable_directory, self._services.options.run_id
         assert directory is not None, "the key is in files"
+        self._write_mark(partial(mark, directory, run_id, key, name))
+
+    def _write_mark(self, write: Callable[[], None]) -> None:
         self._marking += 1
 
         def done(_: None, error: Exception | None) -> None:
@@ -205,7 +211,7 @@ class Persister:
             if error is not None:
                 self._services.emit("problem", {"reason": str(error)})
 
-        self._services.writing.run(partial(mark, directory, run_id, key, name), done)
+        self._services.writing.run(write, done)
 
     def _begin(self, key: Key, ranks: Sequence[LocalRank], writers: Mapping[int, int]) -> None:
         """Start the job for this key, if all local ranks have all its parts. ``writers``: see ``sharing_ranks``."""
@@ -224,7 +230,10 @@ class Persister:
         self._begun, self._began_s = key, self._services.loop.attended_s
         snapshots, directory = [source.snapshot for source in self._sources], options.durable_directory
         self._job = job = WriteJob(
-            PERIODIC, directory, options.run_id, key, snapshots, retention=options.retention, on_progress=self._moved
+            *(PERIODIC, directory, options.run_id, key, snapshots),
+            retention=options.retention,
+            skipped=self.files.skipped,
+            on_progress=self._moved,
         )
         self._moved()
         self._services.writing.run(job.run, partial(self._ended, job))

@@ -45,6 +45,9 @@ class LocalRank:
         self.pace = messages.Pace()
         """The worker's last message about capture intervals and the cost of protection."""
         self._not_finite: tuple[Key, StateDigest] | None = None
+        self.not_finite_step: int | None = None
+        """The first step with parameters that are not finite, if the run trains on with them."""
+        self.is_calm = True
         self._to_hash: deque[tuple[RankBuffer, Key, messages.Seal]] = deque()  # a thread is at the first one
 
     @property
@@ -75,7 +78,7 @@ class LocalRank:
             self._services.log(f"rank {self.rank}: {key} was sealed twice or out of order and is dropped")
             self.memory.clear(buffer)
             return
-        self.last_step = key.step
+        self.last_step, self.is_calm = key.step, message.is_calm
         buffer.move(BufferState.FILLED, key)
         self._to_hash.append((buffer, key, message))
         if len(self._to_hash) == 1:
@@ -86,10 +89,8 @@ class LocalRank:
         if self._not_finite is None:
             entry = StateDigest(layout=message.layout, digest=NOT_FINITE, finite=False)
             self._not_finite = Key(message.step, self._generation), entry
-
-    @property
-    def not_finite_step(self) -> int | None:
-        return None if self._not_finite is None else self._not_finite[0].step
+        if message.trains_on and self.not_finite_step is None:
+            self.not_finite_step = message.step
 
     def replay(self, result: Replayed) -> None:
         self.replayed = (*self.replayed[-MAX_REPLAYED + 1 :], result)
@@ -246,7 +247,7 @@ class LocalRank:
         """Start a generation. Its steps count from the restored key."""
         self._generation, self._topology, self._history = generation, topology, history
         self.replayed, self._not_finite, self.pace = (), None, messages.Pace()
-        self.forced_step, self.extra_step = -1, 0
+        self.forced_step, self.extra_step, self.not_finite_step = -1, 0, None
         self.memory.forget_sizes()
         if safe is None:
             self.memory.learn("")

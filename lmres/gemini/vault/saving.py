@@ -206,7 +206,10 @@ class _OrderedWrite:
             reason = FINISH if order.is_finished else STOP
         snapshots, known = self._to_write(there), self.copies[0] if self.copies else self.files.listed.get(order.key)
         job = self._current = WriteJob(
-            reason, directory, options.run_id, order.key, snapshots, retention=options.retention, known=known
+            *(reason, directory, options.run_id, order.key, snapshots),
+            retention=options.retention,
+            known=known,
+            skipped=self.files.skipped,
         )
         lacking = [f"rank {rank} is not written: {why}" for rank, why in self._lacking.items() if rank not in there]
         self._running[job] = Threads(loop, "save", 1)

@@ -7,6 +7,7 @@ import functools
 import logging
 import os
 import uuid
+from collections.abc import Callable
 
 import msgspec
 
@@ -59,7 +60,15 @@ def attach(text: str, state: str | None, session: WorkerSession, counter: StepCo
 
     gloo.on_wait = on_wait
     engine = ReplicaEngine(state, replicas.rank, policy.adapter, session, counter)
-    at_boundary, before_giving, averaged = [], [], None
+
+    def begin_again() -> None:
+        """NaN has reached all replicas. If none is missing, none must go on from its stored state without the others."""
+        if len(replicas.slots) == replicas.rules.size and not replicas.rules.trains_alone:
+            records.note_begun(False)
+
+    engine.call_before_bad_end(begin_again)
+    at_boundary, averaged = [], None
+    before_giving: list[Callable[[int], None]] = [lambda _: engine.check_numbers()]
     if replicas.rules.trains_alone:
         is_diloco = policy.quorum.algorithm == "diloco"
         steps = LocalSteps(engine, replicas, is_diloco=is_diloco)

@@ -16,9 +16,9 @@ from pathlib import Path
 from typing import Literal
 
 from lmres.gemini.protocol.inventory import Key
-from lmres.link.messages import Crashed, Difference
+from lmres.link.messages import BadNumbers, Crashed, Difference
 from lmres.rendezvous.agent.context import AgentContext, now_ms
-from lmres.rendezvous.protocol.plan import Cause, ExceptionInfo
+from lmres.rendezvous.protocol.plan import Cause, ExceptionInfo, Plan
 from lmres.rendezvous.protocol.planner.corruption import Charge, charge_of_replica
 from lmres.rendezvous.protocol.records import Banned, Evidence, LastOutput
 from lmres.rendezvous.workers.output import MAX_CHARS, MAX_LINES, last_lines, last_progress, last_text
@@ -235,6 +235,25 @@ class NodeFaults:
             for each in group:
                 each.reported.note_left_out()
         self.add(charge.cause, generation=place.generation, charge=charge)
+
+    def bad_numbers(self, worker: WorkerProcess, found: BadNumbers) -> None:
+        """Report a trouble, once for all workers here. It names a node if it began only on that node's ranks."""
+        trouble, generation, size = found.trouble, worker.place.generation, self._context.local_world_size
+        if found.waits:
+            worker.reported.note_fault()
+            if any(e.cause.trouble and (e.generation, e.reaction) == (generation, "recover") for e in self.evidence):
+                return
+        view = self._context.agent.view
+        plan, slots = view.get(Plan, generation), {rank // size for rank in found.ranks}
+        cause = replace(self._context.cause("bad_numbers", found.detail), node_id="", incarnation="")
+        if plan is not None and len(slots) == 1 and min(slots) < len(plan.active):
+            rank = min(found.ranks)
+            cause = view.cause(plan.active[min(slots)], "bad_numbers", found.detail, rank=rank, local_rank=rank % size)
+        cause = replace(cause, step=trouble.step, trouble=trouble)
+        trusted = (trouble.since, self._origin) if found.waits and trouble.kind == "spike" else None
+        reaction: Literal["recover", "report"] = "recover" if found.waits else "report"
+        charge = Charge(cause=cause, reaction=reaction, attributed=cause.rank is not None, trusted=trusted)
+        self.add(cause, generation=generation, charge=charge)
 
     def not_finite(self, worker: WorkerProcess, step: int) -> None:
         """Ban the restored state, which is the likely cause, and the snapshots since, which derive from it."""

@@ -335,6 +335,7 @@ class VaultController:
             ever=self._had_state,
             unlisted=vault.listed.unlisted,
             unreadable=vault.listed.unreadable,
+            skipped=vault.listed.skipped,
         )
 
     def _set_aside(self, vault_plan: VaultPlan) -> None:
@@ -530,4 +531,9 @@ def worker_settings(context: AgentContext, plan: Plan) -> ResumeSettings:
         job_began_s=context.began_s,
         failures=plan.fallback.failures,
         is_managed=context.is_replica and context.policy.quorum.world == "dynamic",
+        on_nonfinite=context.policy.recovery.on_nonfinite,
+        on_spike=context.policy.recovery.on_spike,
+        careful_since=plan.troubles[-1].since if plan.troubles else 0,
+        careful_until=plan.troubles[-1].step if plan.troubles else 0,
+        skipped=[each for each in plan.skipped if each[1] >= plan.recovery_step],
     )

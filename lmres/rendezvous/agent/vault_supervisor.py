@@ -87,7 +87,8 @@ class VaultSupervisor:
                 durable_every_s=checkpoint.durable.interval_s if directory is not None else None,
                 retention=Retention(newest=checkpoint.durable.keep, every=keep_every(self._policy)),
                 compare=compare if detection.enabled and not self.context.is_replica else "off",  # replicas compare
-                anchors=self._policy.replay_keeps == "snapshots",
+                anchors=self._policy.keeps_older_snapshots,
+                keeps_calm=self._policy.recovery.on_spike == "skip",
                 anchors_in_files=self._policy.replay_keeps == "checkpoints",
                 secret_file=self.context.secret_file,
                 ports=self.context.ports,

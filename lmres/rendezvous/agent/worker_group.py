@@ -413,6 +413,8 @@ class WorkerGroup:
                 self.pause.update()
             case messages.NotFinite():
                 self.faults.not_finite(worker, message.step)
+            case messages.BadNumbers() if self._should_run(worker):
+                self.faults.bad_numbers(worker, message)
             case messages.Difference() if self._should_run(worker):
                 self.faults.differs(worker, message, self.current)
             case messages.GotSignal() if self._should_run(worker):

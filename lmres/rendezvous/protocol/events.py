@@ -90,6 +90,7 @@ def plan_note(plan: Plan) -> EventNote:
             "rehearsal": plan.rehearsal,
             "newcomers": list(plan.newcomers),
             "rollback": bool(plan.rollback),
+            "skipped": [list(stretch) for stretch in plan.skipped],
             "trust": plan.trust,
             "charged": list(plan.charged),
             "dismissed": plan.dismissed,

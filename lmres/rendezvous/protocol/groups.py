@@ -101,10 +101,9 @@ def _groups_of(view: View, record: object, owners: dict[int, dict[str, int | Non
         return [part.group for part in record.parts]
     if record is None or not PLACES[type(record)].is_of_generation:
         return ()
-    # Evidence counts for the group of its suspect.
-    names = (
-        (record.cause.node_id, record.reporter) if isinstance(record, Evidence) else (getattr(record, "node_id", ""),)
-    )
+    names: tuple[str, ...] = (getattr(record, "node_id", ""),)
+    if isinstance(record, Evidence):  # it counts for the group of its suspect, but bad numbers spread to the witness
+        names = (record.reporter,) if record.cause.trouble else (record.cause.node_id, record.reporter)
     groups = owners.get(getattr(record, "generation", 0), {})
     return [groups[name] for name in (*names, "") if name in groups][:1]
 

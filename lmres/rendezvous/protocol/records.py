@@ -298,12 +298,14 @@ class Declined:
 
 @stored("reg/rollback")
 class Rollback:
-    """The operator's request to take the workers of ``generation`` back to ``step``. ``number`` counts from 1."""
+    """The operator's request to take the workers of ``generation`` back to ``step``, and to leave out the next
+    ``skip`` updates. ``number`` counts from 1."""
 
     number: int
     generation: int
     step: int
     reason: str
+    skip: int | None = None
 
     def declined(self, reason: str) -> RollbackDeclined:
         return RollbackDeclined(number=self.number, reason=reason)

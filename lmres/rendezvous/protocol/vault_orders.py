@@ -69,6 +69,7 @@ def assignment(vault_plan: VaultPlan, node_id: str, *, local_world_size: int, re
         coordinator=None if coordinator == node_id else next(iter(_peers(vault_plan, [coordinator])), None),
         members=tuple(n.node_id for n in plan.active),
         is_resized=_old_shape(plan, local_world_size) is not None,
+        skipped=plan.skipped,
     )
 
 

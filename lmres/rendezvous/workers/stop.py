@@ -147,6 +147,8 @@ class _Saving:
         process, view = read_process(worker.training_pid), worker.progress.look(worker.training_pid)
         if view is None or process is None or process.state in "TtZX" or worker.is_overdue:
             return False
+        if worker.reported.failed and view.phase == "checkpoint_io" and view.saves == 1:
+            return False  # it has stopped before that save, for its bad numbers
         in_own_code = view.phase in _OWN_CODE and not worker.reported.failed
         if self._find_writes(view, in_own_code=in_own_code):
             self._wrote_ns, self._in_background = now_ns, not in_own_code

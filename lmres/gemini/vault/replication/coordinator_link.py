@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 import msgspec
 
 from lmres.gemini.protocol import messages
+from lmres.gemini.protocol.calm import CalmKeys
 from lmres.gemini.protocol.certify import Certifier, LearnedChecks
 from lmres.gemini.protocol.coordinator import Coordinator, GroupVerdict, VaultReport
 from lmres.gemini.protocol.inventory import Key
@@ -71,7 +72,8 @@ class CoordinatorLink:
             self._start_clock()
         if new:
             self._generation = assignment.generation
-            self.verdict = GroupVerdict(number=-1, safe=safe)
+            calm = tuple(key for key in self.verdict.calm if safe and key <= safe and not assignment.is_resized)
+            self.verdict = GroupVerdict(number=-1, safe=safe, kept=calm, calm=calm)
             self._reported, self._sent_number = None, -1
             self.local = None
             self._listeners.clear()
@@ -113,6 +115,7 @@ class CoordinatorLink:
                 retention=options.retention,
                 has_files=options.durable_directory is not None,
                 certifier=certifier,
+                calm=CalmKeys(self.verdict.calm) if options.keeps_calm else None,
             )
         self.local.members = members
         if self.local.certifier is not None:

@@ -147,6 +147,8 @@ class AgentReporter:
         is_primary = all(each.get("weight", "primary") == "primary" for each in fields["evidence"])
         is_first = generation > self._faults.get((replica, kind), (-1, ""))[0]
         is_news = (is_primary and is_first) or traits_of(kind).workers == "running"  # no plan may follow those
+        if kind == "bad_numbers":  # each node reports it
+            is_news = self.is_new((generation, fields["evidence"][0]["step"]))
         if is_news:
             self._faults[replica, kind] = generation, fields["detail"]
         # A replica runs by a plan of its own, which may be older than the last one in the log.
@@ -274,7 +276,7 @@ class AgentReporter:
         elif kind == "covered":
             self._covered_note(fields, generation)
         elif kind == "no_room":
-            reason = f"no memory for the state that a replay has verified: {fields.get('reason')}"
+            reason = f"no memory for older states, such as one that a replay has verified: {fields.get('reason')}"
             log.warning("vault: %s", reason)
             self._events.emit("protection_off", generation, adapter="vault", parts=["anchor"], reason=reason)
 

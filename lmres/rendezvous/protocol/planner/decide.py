@@ -23,6 +23,7 @@ from dataclasses import replace
 
 from lmres.errors import ExitCode
 from lmres.gemini.protocol.inventory import group_shape
+from lmres.link.messages import Trouble
 from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol import pausing
 from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Fallback, Outage, Plan, Streak, some_names
@@ -32,6 +33,7 @@ from lmres.rendezvous.protocol.planner import (
     growth,
     hang_reports,
     network,
+    numbers,
     ordering,
     planning,
     preemption,
@@ -228,6 +230,8 @@ def first_plan(rules: RecoveryRules, active: tuple[ActiveNode, ...], standby: tu
         fallback = Fallback(reason=reason_to_begin, begins_again=True)
     if state is not None and state.lost:
         return _never_started(_refusal(rules, state.words), ExitCode.BAD_CONFIGURATION)
+    if skipped := numbers.joined(each for held in rules.known.held for each in held.skipped):
+        reason += f"; {numbers.left_out(skipped)}, as the files skipped-FIRST-LAST in the run's folder say"
     plan = Plan(
         generation=1,
         from_generation=0,
@@ -239,6 +243,7 @@ def first_plan(rules: RecoveryRules, active: tuple[ActiveNode, ...], standby: tu
         origin=1,
         fallback=fallback,
         is_new_job=state is not None and state.step > 0,
+        skipped=skipped,
     )
     return Commit(plan=named(resumed(plan, state)), settle="now")
 
@@ -370,7 +375,27 @@ def recover(rules: RecoveryRules, newest: Plan, done: frozenset[str]) -> Decisio
     if final and (waits := rules.wait_for_files(newest, state)):
         return waits
     case = planning.calm_case(newest, observed.generation_ms, state, vacant)
-    return _judge(rules, newest, replace(case, first=first, final=final, clear=blame.is_clear(first, found)))
+    case = replace(case, first=first, final=final, clear=blame.is_clear(first, found))
+    trouble = first and first.cause.trouble
+    return _judge_numbers(rules, newest, case, trouble) if trouble else _judge(rules, newest, case)
+
+
+def _judge_numbers(rules: RecoveryRules, newest: Plan, case: Case, trouble: Trouble) -> Decision:
+    """Go back for bad numbers, or end the run (``numbers.py``)."""
+    found = numbers.answer(newest, trouble, rules.policy, case.state.step if case.state is not None else 0)
+    newest, first, policy = found.before, case.first, rules.policy
+    if found.is_of_data and newest.cause is not None and newest.cause.trouble is not None:
+        strikes = tuple(each for each in newest.strikes if each.at_run_ms != newest.run_ms)
+        newest = replace(vacancies.without_cleared(newest), strikes=strikes)
+    if found.ends:
+        reason = f"{case.cause and case.cause.headline()}; {found.words}"
+        plan = planning.stop_plan(newest, rules.observed.generation_ms, reason, ExitCode.NO_PROGRESS, case)
+        return Commit(plan=_keeping(rules, newest, plan, case.state, rules.made(newest, first)), settle="brief")
+    lost = frozenset(v.node.node_id for v in case.vacancies if v.hard)
+    node = None if found.is_of_data else blame.charged_node(first, newest, lost)
+    strikes = blame.next_strikes(newest, first, node, case.streak, case.run_ms, policy)
+    vacant = vacancies.merged([*case.vacancies, *(vacancies.struck_out(node, strikes, policy) if node else ())])
+    return rules.fill(newest, replace(case, strikes=strikes, vacancies=vacant, remark=found.words))
 
 
 def _judge(rules: RecoveryRules, newest: Plan, case: Case) -> Decision:
@@ -379,7 +404,7 @@ def _judge(rules: RecoveryRules, newest: Plan, case: Case) -> Decision:
     first, cause, state, vacant = case.first, case.cause, case.state, case.vacancies
     step = state.step if state is not None else 0
     streak = blame.next_streak(newest, first, case.clear, lasted_ms, step)
-    newest = vacancies.without_cleared(newest, cause, streak) if cause is not None else newest
+    newest = vacancies.without_cleared(newest) if cause and blame.follows_the_step(cause, newest, streak) else newest
     undone = growth.undone(rules, newest, case)
     is_network = network.is_at_fault(view, newest, first, streak)
     outage = network.next_outage(newest, step, cause, lasted_ms, is_network=is_network)

@@ -24,7 +24,7 @@ from lmres.rendezvous.protocol.plan import (
     Strike,
     some_names,
 )
-from lmres.rendezvous.protocol.planner import network
+from lmres.rendezvous.protocol.planner import network, numbers
 from lmres.rendezvous.protocol.planner.blame import FaultWitness
 from lmres.rendezvous.protocol.planner.fallback import is_refusal, is_unproved
 from lmres.rendezvous.protocol.planner.resume import Resume
@@ -42,7 +42,7 @@ class Case:
 
     ``final``: the evidence requires a plan, whatever arrives later. ``state``: what the nodes of the newest plan could
     restore. ``fallback``: what the next generation gives up. ``undone``: as in ``SlotChanges``.
-    ``outage``, ``pause_ms``, ``checks_hosts``, ``crawls``: as in ``Plan``.
+    ``outage``, ``pause_ms``, ``checks_hosts``, ``crawls``: as in ``Plan``. ``remark``: for its reason.
     """
 
     strikes: tuple[Strike, ...]
@@ -60,6 +60,7 @@ class Case:
     pause_ms: int = 0
     checks_hosts: bool = False
     crawls: int = 0
+    remark: str = ""
 
     @property
     def cause(self) -> Cause | None:
@@ -119,11 +120,14 @@ def recovery_plan(view: View, newest: Plan, case: Case, active: tuple[ActiveNode
         checks_hosts=case.checks_hosts or None,
         crawls=case.crawls or None,
         run_failures=(newest.run_failures or 0) + has_failed or None,
+        skipped=newest.skipped,
+        troubles=newest.troubles,
     )
 
 
 def _reason(case: Case, slots: SlotChanges, first_slot: int) -> str:
     parts = [case.cause.headline()] if case.cause and case.cause.headline() not in case.fallback.reason else []
+    parts += filter(None, [case.remark])
     for v in slots.filled:
         slot, heir = first_slot + v.node.slot, slots.chosen[v.node.slot].node_id
         move = f"slot {slot} goes from {v.node.node_id} to {heir}: {v.reason}"
@@ -189,6 +193,7 @@ def stop_plan(newest: Plan, lasted_ms: int, reason: str, code: ExitCode, case: C
         origin=newest.origin + 1,
         exit_code=int(code),
         reshard_refused=newest.reshard_refused,
+        skipped=newest.skipped,
     )
     return named(plan)
 
@@ -202,11 +207,13 @@ def run_plan(view: View, parts: Mapping[int, Plan], lead: int, *, joins_at: int 
     size, groups = len(main.active), len(newest.generations) if newest is not None else len(parts)
     nodes = dict(enumerate(newest.active if newest is not None else ()))
     kept, sources, writers = [], dict[str, str](), dict[str, str]()
+    skipped = numbers.joined(each for plan in (*parts.values(), newest) if plan is not None for each in plan.skipped)
     for group, part in sorted(parts.items()):
         before, first = group_view(view, group).newest_plan(), group * size
         does_start = part.action != "stop" and all(n.node_id for n in part.active)
         starts = ((before.starts or 0) if before is not None else 0) + does_start
-        kept.append(replace(part, generation=generation, group=group, starts=starts, standby=(), quarantined=()))
+        own = replace(part, generation=generation, group=group, starts=starts, skipped=skipped)
+        kept.append(replace(own, standby=(), quarantined=()))
         nodes |= {first + n.slot: replace(n, slot=first + n.slot) for n in part.active}
         heals = joins_at and does_start
         sources |= {str(first + int(slot)): "replica" if heals else to for slot, to in part.recovery_source.items()}
@@ -233,6 +240,7 @@ def run_plan(view: View, parts: Mapping[int, Plan], lead: int, *, joins_at: int 
         exit_code=main.exit_code,
         steps_made=joins_at or main.steps_made,
         rehearsal=main.rehearsal,
+        skipped=skipped,
         writers=writers,
         parts=tuple(kept),
         generations=tuple(generation if newest is None or n in parts else newest.generations[n] for n in range(groups)),

@@ -49,6 +49,8 @@ from lmres.system.words import counted
 Decisions: TypeAlias = dict[int | None, Decision]
 """The decision for the whole run under None, and what each group needs under its number. A ``Wait`` without a reason
 stands for a group that has decided, and waits for the others."""
+_OF_ALL = ("collective_desync", "bad_numbers")
+"""If one of these ends a group, the others cannot go on either."""
 _FROZEN = Wait(reason="", freeze=True)
 
 
@@ -353,7 +355,7 @@ def _recover(run: _Run, newest: Plan) -> Decisions:
     for group in sorted(range(len(views)), key=lambda n: is_complete(views[n])):
         decision = _of_group(run, group, taken)
         if isinstance(decision, Commit) and decision.plan.action == "stop":
-            ends_all = run.policy.on_no_standby == "fail" or decision.plan.failure_class == "collective_desync"
+            ends_all = run.policy.on_no_standby == "fail" or decision.plan.failure_class in _OF_ALL
             if ends_all or len(run.of(group).donors) < run.quorum.min_replicas:
                 code = ExitCode(decision.plan.exit_code or ExitCode.TRAINING_FAILED)
                 end = preemption.Shutdown(reason=f"replica {group} has failed", whole=True, exit_code=code)

@@ -22,6 +22,7 @@ from lmres.gemini.protocol.inventory import Key, newest_first
 from lmres.rendezvous.protocol import pausing
 from lmres.rendezvous.protocol.plan import ActiveNode, Plan, some_names
 from lmres.rendezvous.protocol.planner.decisions import Commit, Decision, Facts, Wait
+from lmres.rendezvous.protocol.planner.numbers import joined, left_out
 from lmres.rendezvous.protocol.planner.planning import calm_case, named, recovery_plan, resumed
 from lmres.rendezvous.protocol.planner.resume import Checkpointing, Known, Resume, resume
 from lmres.rendezvous.protocol.planner.vacancies import SlotChanges
@@ -153,6 +154,9 @@ def roll_back(facts: Facts, newest: Plan, request: Rollback) -> Decision:
         if (known.is_partial or known.stock.unlisted) and not observed.files_overdue:
             return Wait(reason=f"{why}; waiting to learn which steps are in files", for_state=True, freeze=True)
         return decline(facts, newest, request, _refusal(found, request.step, known))
+    if request.skip:
+        stretch = (key.step + 1, key.step + request.skip)
+        newest, why = replace(newest, skipped=joined((*newest.skipped, stretch))), f"{why}; {left_out((stretch,))}"
     plan = calm_plan(facts, newest, newest.active, state, why)
     made, aside = max(facts.made(newest, None), now.step, key.step), now.newest
     if aside in (None, key):

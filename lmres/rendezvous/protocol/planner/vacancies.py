@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field, replace
 
 from lmres.policy.schema import Recovery
-from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan, Streak, Strike
+from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan, Strike
 from lmres.rendezvous.protocol.planner import blame, ordering
 from lmres.rendezvous.protocol.records import Equipment, Member, Ready
 from lmres.rendezvous.protocol.view import View
@@ -137,18 +137,19 @@ def struck(
     ready = view.get(Ready, newest.generation, charged.node_id)
     if ready is not None and ready.restarts_left == 0:
         return [Vacancy(charged, f"{charged.node_id} has no restarts left (--max-restarts)", hard=True, dismissed=True)]
-    count = sum(s.node_id == charged.node_id for s in strikes)
-    if count >= policy.node_strikes:
-        reason = f"{charged.node_id} has had {count} {_FAULTS} (recovery.node_strikes is {policy.node_strikes})"
-        return [Vacancy(charged, reason, quarantine=True)]
-    return []
+    return struck_out(charged, strikes, policy)
 
 
-def without_cleared(newest: Plan, cause: Cause, streak: Streak) -> Plan:
-    """Return the newest plan without the quarantine of a node whose strikes have turned out to be the program's."""
-    if newest.cause is None or not blame.follows_the_step(cause, newest, streak):
-        return newest
-    cleared = (newest.cause.node_id, newest.generation)
+def struck_out(node: ActiveNode, strikes: tuple[Strike, ...], policy: Recovery) -> list[Vacancy]:
+    """Return a vacancy if the node has too many strikes."""
+    count = sum(s.node_id == node.node_id for s in strikes)
+    reason = f"{node.node_id} has had {count} {_FAULTS} (recovery.node_strikes is {policy.node_strikes})"
+    return [Vacancy(node, reason, quarantine=True)] if count >= policy.node_strikes else []
+
+
+def without_cleared(newest: Plan) -> Plan:
+    """Return the newest plan without the quarantine for its cause, which has turned out to be the program's."""
+    cleared = (newest.cause and newest.cause.node_id, newest.generation)
     held = tuple(q for q in newest.quarantined if (q.node_id, q.generation) != cleared or _FAULTS not in q.reason)
     return replace(newest, quarantined=held)
 

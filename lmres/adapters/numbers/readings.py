@@ -1,0 +1,101 @@
+"""Read the loss of each backward and a few parameters after each update, without waiting for a device."""
+
+import contextlib
+import functools
+import math
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+
+import torch
+
+from lmres.adapters.capture.arriving import Arriving
+from lmres.adapters.capture.program import named_tensors, sharded_parameters
+from lmres.adapters.capture.subclasses import first_part
+from lmres.adapters.capture.tensors import is_finite, local, quiet, scalar
+from lmres.adapters.program.registry import ProgramObjects
+from lmres.adapters.spi.registry import framework_of
+from lmres.errors import CaptureError
+
+TENSORS, ELEMENTS = 4, 64
+"""The sample. Neighbouring elements of few tensors take one quick operation."""
+
+
+class Readings:
+    """Hands each value to its function when it has arrived, in the order in which they were asked for."""
+
+    def __init__(self, objects: ProgramObjects) -> None:
+        self._objects = objects
+        self._waiting: deque[tuple[Arriving | torch.Tensor, Callable[[torch.Tensor], None]]] = deque()
+        self._sample: list[tuple[torch.Tensor, int, torch.Tensor]] = []
+        """Each sampled parameter, its address, and the view of its elements."""
+        self._before: torch.Tensor | None = None
+
+    def read_losses(self, tensors: Sequence[object], then: Callable[[float], None]) -> None:
+        """Read the scalars from which a backward begins, without the factor of a gradient scaler."""
+        for tensor in tensors:
+            if isinstance(tensor, torch.Tensor) and tensor.numel() == 1 and tensor.is_floating_point():
+                with quiet(), contextlib.suppress(CaptureError):  # a tensor without values, or of an unknown class
+                    loss = local(tensor, "the loss")
+                    for scaler in self._objects.scalers if len(self._objects.scalers) else ():
+                        if (scale := getattr(scaler, "_scale", None)) is not None and scale.device == loss.device:
+                            loss = loss / scale
+                            break
+                    self._read(loss, lambda value: then(scalar(value)))
+
+    def read_update(self, then: Callable[[float], None]) -> None:
+        """Read how far the sample has moved since the last call, as the root of the mean square. 0 if that is not
+        known, and NaN if the sample is not finite."""
+        with quiet():
+            if not self._sample or any(part.data_ptr() != address for part, address, _ in self._sample):
+                self._choose()
+            views = [view for _, _, view in self._sample]
+            self._read(
+                torch.cat(views) if views else torch.zeros(1, device="cpu"), functools.partial(self._moved, then)
+            )
+
+    def poll(self, *, waits: bool = False) -> None:
+        while self._waiting and (waits or not isinstance(first := self._waiting[0][0], Arriving) or first.is_there):
+            value, then = self._waiting.popleft()
+            then(value.wait() if isinstance(value, Arriving) else value)
+
+    def forget(self) -> None:
+        """Release the program's tensors. Any thread may call it."""
+        self._sample, self._before = [], None
+
+    def first_not_finite(self) -> str:
+        """Return the name of the first parameter that is not finite, or "". It reads them all, and waits."""
+        with quiet():
+            return next((name for name, _, part in self._parameters() if not is_finite(part)), "")
+
+    def _read(self, tensor: torch.Tensor, then: Callable[[torch.Tensor], None]) -> None:
+        self._waiting.append((Arriving(tensor) if tensor.is_cuda else tensor, then))
+        self.poll()
+
+    def _moved(self, then: Callable[[float], None], values: torch.Tensor) -> None:
+        with quiet():
+            before, self._before = self._before, values.double()
+            before = before if before is not None and before.shape == values.shape else self._before
+            distance = scalar(torch.dist(before, self._before))
+            if not math.isfinite(distance):
+                distance = 0.0 if is_finite(values) else math.nan
+        then(distance / math.sqrt(values.numel()))
+
+    def _choose(self) -> None:
+        parts = [part for _, tensor, part in self._parameters() if tensor.requires_grad and part.is_floating_point()]
+        parts = [part for part in parts if part.numel() and part.element_size() > 1 and part.is_contiguous()]
+        parts = [part for part in parts if part.device == parts[0].device]
+        chosen = parts[:: -max(1, len(parts) // TENSORS)][:TENSORS]  # from the end: most rows of an embedding rest
+        self._sample = [(part, part.data_ptr(), part.view(-1)[part.numel() // 2 :][:ELEMENTS]) for part in chosen]
+
+    def _parameters(self) -> Iterator[tuple[str, torch.Tensor, torch.Tensor]]:
+        """Yield the name, the tensor and this rank's part: of the models, then of the optimizers' own copies."""
+        roots, seen = list(self._objects.roots), set[int]()
+        shards = sharded_parameters(roots)
+        inner = (framework_of(root).inner(root) for root in roots)
+        named = [pair for model in inner for pair in named_tensors(model, {})[0].items()]
+        named += [(f"{at} of the optimizer", each) for at, each in enumerate(self._objects.parameters(()))]
+        for name, tensor in named:
+            if id(tensor) not in seen:
+                seen.add(id(tensor))
+                with contextlib.suppress(CaptureError):  # then there are no snapshots either, which is reported
+                    yield name, tensor, first_part(shards.get(id(tensor), tensor), name)

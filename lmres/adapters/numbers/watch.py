@@ -1,0 +1,198 @@
+"""Decide when bad numbers have damaged the training, and hand the worker over to the agents then.
+
+A loss or a sampled parameter that is not finite raises only a *suspicion*. The program may deal with it: skip the
+batch, or load a checkpoint. All parameters are checked if the suspicion lasts, and before the program saves or ends.
+Only one that is still not finite is damage.
+
+The steps in which an earlier process may have been damaged are repeated *carefully*: all parameters are checked after
+each, which gives the exact step.
+
+One rank judges the level of the loss (``scout.spikes``), and sends the losses to its agent.
+"""
+
+import functools
+import math
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+import torch
+
+from lmres.adapters.numbers.readings import Readings
+from lmres.adapters.program.engine import ProgramEngine
+from lmres.adapters.proof import ranks
+from lmres.adapters.runtime.reporter import Reporter
+from lmres.link.messages import BadNumbers, Losses, Trouble
+from lmres.link.settings import ResumeSettings
+from lmres.scout import consensus, spikes
+
+PATIENCE_STEPS, PATIENCE_S, LEAST_STEPS = 25, 60.0, 2
+"""A program has so many steps to mend its parameters. After that time, the least number will do."""
+HUGE, DOUBTED_STEPS = 100, 8
+"""After an update so many times larger than any before, NaN may follow. No snapshot is kept for so many steps."""
+MAX_LOSSES, LOSSES_EVERY_S = 256, 1.0
+JUDGE = "the level of the loss"
+"""A key of ``learned``."""
+
+
+@dataclass(slots=True)
+class _Suspicion:
+    """``since``: a step before any damage. ``step``: the first with parameters known not to be finite, else 0.
+    ``backward``: the steps that were complete at the last backward before it. ``is_sure``: only a snapshot has shown it."""
+
+    since: int
+    backward: int
+    began: int
+    began_s: float = field(default_factory=time.monotonic)
+    step: int = 0
+    is_sure: bool = False
+
+
+class NumberWatch:
+    """The numbers of one worker. ``found``: why it must end, which the owner carries out."""
+
+    def __init__(self, engine: ProgramEngine, settings: ResumeSettings, report: Reporter) -> None:
+        self.found: BadNumbers | None = None
+        self.acts = settings.on_nonfinite != "report"
+        """Whether parameters that are not finite end this worker."""
+        self.readings = Readings(engine.objects)
+        self._engine, self._settings, self._report = engine, settings, report
+        self._careful = range(settings.careful_since + 1, settings.careful_until + 1)
+        self._suspicion: _Suspicion | None = None
+        self._loss: float | None = None  # the sum since the last update
+        self._has_backward = self._has_bad_loss = self._has_two_losses = False
+        self._backward = self._updates = 0
+        self._finite_at = settings.resume_step  # the last step with a snapshot
+        self._top_update, self._doubted = 0.0, range(0)
+        self._judge: spikes.SpikeJudge | None = None
+        self._losses: list[float | None] = []
+        self._sent_s = 0.0
+
+    @property
+    def is_calm(self) -> bool:
+        """Whether no spike may have begun."""
+        return self._judge is None or not self._judge.episode
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether the program has had its time to deal with a suspicion. It may skip all its steps meanwhile."""
+        if (suspicion := self._suspicion) is None:
+            return False
+        steps = self._engine.steps - suspicion.began
+        is_long = time.monotonic() - suspicion.began_s > PATIENCE_S
+        return steps >= PATIENCE_STEPS or (is_long and (steps >= LEAST_STEPS or not self._has_backward))
+
+    @property
+    def has_just_begun(self) -> bool:
+        """Whether the program may only now be reacting to a suspicion."""
+        return self._suspicion is not None and self._engine.steps - self._suspicion.began < LEAST_STEPS
+
+    def at_backward(self, tensors: Sequence[torch.Tensor]) -> None:
+        steps, self._has_backward = self._engine.steps, True
+        self.readings.read_losses(tensors, functools.partial(self._saw_loss, steps))
+        if self._is_careful(steps + 1):  # so the other ranks know before their update where it began
+            self.readings.poll(waits=True)
+
+    def updated(self, step: int, optimizer: torch.optim.Optimizer | None, *, is_new: bool) -> None:
+        """Handle the end of an optimizer's step. ``is_new``: no other optimizer has made this step before."""
+        if is_new or self._has_backward:
+            self._has_two_losses |= not is_new
+            rate = optimizer.param_groups[0].get("lr") if optimizer is not None and optimizer.param_groups else None
+            rate = float(rate) if isinstance(rate, (int, float)) else 0.0
+            self.readings.read_update(functools.partial(self._saw_update, step, rate, is_new))
+        self._has_backward = False
+        if self._is_careful(step):
+            self.readings.poll(waits=True)
+            self._suspicion = _Suspicion(step - 1, self._backward, step, step=step)
+            self.check()
+
+    def check(self, *, waits: bool = True) -> None:
+        """End a suspicion: the parameters are finite, or the training is damaged."""
+        self.readings.poll(waits=waits)
+        suspicion, self._suspicion = self._suspicion, None
+        if suspicion is None or not (name := self.readings.first_not_finite()):
+            return
+        if not (self._finite_at or self._has_bad_loss or self._careful):
+            self.acts = False  # the program has had infinite values from its start, and trains with them
+            return
+        step, named = suspicion.step or self._engine.steps, ranks.with_bad_loss(suspicion.backward)
+        cause = f"the loss was not finite on {consensus.ranks(named)}, and " if named else ""
+        whose = "" if named else f" on rank {ranks.own()}"
+        detail = (
+            f"{'in' if suspicion.step else 'by'} step {step} {cause}the parameter {name} became NaN or infinite{whose}"
+        )
+        self.found = BadNumbers(Trouble(kind="nonfinite", since=suspicion.since, step=step), detail, named, True)
+
+    def accepts(self, step: int, *, finite: bool, all_finite: bool) -> bool:
+        """Learn from the snapshot of a step, and return whether the run could go on from it."""
+        self.readings.poll()
+        if not finite and self.acts:
+            suspicion = self._suspect(self._finite_at)
+            if not suspicion.step:
+                suspicion.step, suspicion.is_sure = step, True
+        elif finite and self._suspicion is not None and 0 < self._suspicion.step < step:
+            self._suspicion = None
+        if finite and not all_finite and self._finite_at and not self._doubted:  # the optimizer's state
+            self._doubted = range(step, step + DOUBTED_STEPS)
+        is_good = finite and not (self.acts and step in self._doubted)
+        self._finite_at = step if is_good else self._finite_at
+        return is_good
+
+    def _is_careful(self, step: int) -> bool:
+        """The step after one that is left out may well have the same cause."""
+        skips = self._engine.skips
+        return self.acts and (step in self._careful or (step - 1 in skips and step not in skips))
+
+    def _suspect(self, since: int) -> _Suspicion:
+        if self._suspicion is None:
+            self._suspicion = _Suspicion(max(0, since), self._backward, self._engine.steps)
+        return self._suspicion
+
+    def _saw_loss(self, steps: int, loss: float) -> None:
+        self._backward, self._loss = steps, loss + (self._loss or 0.0)
+        self._has_bad_loss = not math.isfinite(self._loss)
+        if self._has_bad_loss and self._suspicion is None and self.acts:
+            ranks.note_bad_loss(steps)
+            self._suspect(steps - 1)  # the update before may have caused it
+
+    def _saw_update(self, step: int, rate: float, is_new: bool, update: float) -> None:
+        loss, self._loss = self._loss, None
+        is_finite = loss is not None and math.isfinite(loss) and math.isfinite(update)
+        if math.isnan(update) and self.acts:
+            suspicion = self._suspect(step - 2)  # an optimizer may update copies of the parameters
+            suspicion.step = suspicion.step or step
+        elif is_finite and self._suspicion is not None and not self._suspicion.is_sure:
+            self._suspicion = None
+        if update > HUGE * self._top_update > 0 and self._updates > DOUBTED_STEPS:
+            self._doubted = range(step, step + DOUBTED_STEPS)
+        self._top_update, self._updates = max(self._top_update, update), self._updates + 1
+        if self._judge is None and loss is not None and ranks.judges_loss(self._updates):
+            self._judge = spikes.SpikeJudge(**self._engine.learned.get(JUDGE, {}))
+            self._engine.learned[JUDGE] = vars(self._judge)
+        if self._judge is None or not is_new:
+            return
+        self._losses.append(loss if loss is not None and math.isfinite(loss) else None)
+        # Of models that play against each other, no loss has to fall.
+        if loss is not None and is_finite and not self._has_two_losses and step not in self._engine.skips:
+            self._judge_loss(self._judge, self._judge.add(step, loss, update, rate))
+        elif self._settings.on_spike == "skip" and self._suspicion is not None and self._suspicion.step == step:
+            self._judge_loss(self._judge, self._judge.blown_up(step))
+        if len(self._losses) >= MAX_LOSSES or time.monotonic() > self._sent_s + LOSSES_EVERY_S or self.found:
+            self._report.send(Losses(step, tuple(self._losses), min(update, 1e18) if math.isfinite(update) else None))
+            self._losses, self._sent_s = [], time.monotonic()
+
+    def _judge_loss(self, judge: spikes.SpikeJudge, high: spikes.HighLoss | None) -> None:
+        if high is None:
+            return
+        since = max(1, high.step - spikes.MARGIN - 1)
+        trouble = Trouble(kind=high.kind, since=since, step=high.step, until=high.until + spikes.MARGIN)
+        detail = f"the loss has left its level of {high.level:.4g} in step {high.step}, and is at {high.loss:.4g}"
+        could_not_go_back = self._settings.careful_until == high.step <= self._settings.resume_step
+        if high.kind == "spike" and self._settings.on_spike == "skip" and not could_not_go_back:
+            self.found = BadNumbers(trouble, detail, (), True)
+        elif judge.is_news(high):
+            detail += ". It has jumped once and falls since, as after a change of the data" * (high.kind == "shift")
+            advice = (
+                f"To undo it: lmres rollback STEP --skip N, with a STEP up to {since} and N = {trouble.until} - STEP"
+            )
+            self._report.send(BadNumbers(trouble, f"{detail}. Training goes on. {advice}"))

@@ -1,0 +1,40 @@
+"""Leave out the updates of some steps. The loop runs as it is, but the optimizers do nothing (``patches``), and the
+buffers that the forwards have changed get their values back."""
+
+from collections.abc import Iterable, Sequence
+
+import torch
+
+from lmres.adapters.capture.tensors import quiet
+from lmres.adapters.program.registry import ProgramObjects
+
+
+class SkippedSteps:
+    """The steps whose updates are left out, given as the first and the last of each stretch."""
+
+    def __init__(self, stretches: Iterable[Sequence[int]], objects: ProgramObjects) -> None:
+        self._stretches, self._objects = [range(first, last + 1) for first, last in stretches], objects
+        self._kept: dict[tuple[torch.nn.Module, str], torch.Tensor] = {}
+
+    def __bool__(self) -> bool:
+        return bool(self._stretches)
+
+    def __contains__(self, step: int) -> bool:
+        return any(step in stretch for stretch in self._stretches)
+
+    def at_forward(self, steps: int) -> None:
+        """Keep the buffers, before a forward that may belong to a skipped step. ``steps``: those that have begun."""
+        if steps in self or steps + 1 in self:
+            with quiet():
+                for module in self._objects.modules():
+                    for name, buffer in module._buffers.items():
+                        if buffer is not None and (module, name) not in self._kept:
+                            self._kept[module, name] = buffer.clone()
+
+    def stepped(self, step: int) -> None:
+        """Put the buffers back if this step is skipped. One that has grown is a cache, and stays."""
+        kept, self._kept = self._kept, {}
+        with quiet():
+            for (module, name), values in kept.items() if step in self else ():
+                if (buffer := module._buffers.get(name)) is not None and buffer.shape == values.shape:
+                    buffer.data.copy_(values)  # a graph that still needs it must not see a change

@@ -1,0 +1,145 @@
+"""Tell a spike of the loss from its noise, from a bump that passes, and from other data. Pure.
+
+An *episode* begins with a loss far from its level, or with an update far larger than any before. It ends when the loss
+is back. If the loss stays high instead, the shape of the episode says why:
+
+- After a change of the data the loss jumps once, and then falls, fastest at first. That is a ``shift``.
+- Any later *turn* shows a cause that has gone on or has ended: the loss rises further, or suddenly falls faster. That
+  is a ``spike``, and its cause has lasted until the last turn. So is any episode with a wild update.
+
+A learning rate that rises again, as in a warm restart, explains a higher loss. The level is then learned anew.
+
+PaLM (Chowdhery et al. 2022, section 5.1) went back to before a spike, and left out the batches around it.
+"""
+
+from dataclasses import dataclass, field
+from itertools import pairwise
+from statistics import median
+from typing import Literal, NamedTuple
+
+HISTORY, RECENT = 64, 16
+"""The steps from which the noise and the level are taken."""
+PATIENCE, LONGEST = 32, 256
+"""The steps for which the loss must stay high after its last turn, and after which any episode is the new level."""
+LEAD, MARGIN = 8, 2
+"""An episode may have begun so many steps before it is noticed, and its cause so many more."""
+QUIET_STEPS = 1000
+WILD = 5
+NEAR = 0.2
+"""Of the distance that begins an episode. A median of many steps tells a much smaller one from noise."""
+
+
+class HighLoss(NamedTuple):
+    """The loss has gone from ``level`` to ``loss`` since ``step``. ``until``: the last step of its cause."""
+
+    kind: Literal["spike", "shift"]
+    step: int
+    until: int
+    level: float
+    loss: float
+
+
+@dataclass(kw_only=True)
+class SpikeJudge:
+    """Gets the numbers of each step. Its fields are plain values, so that a snapshot can hold them.
+
+    ``far``: the distance from the ``level`` that begins an episode; 0 while it is not known. ``top_level``,
+    ``top_update``, ``top_rate``: the highest outside of episodes. ``told``: the step and the loss of the last news.
+    """
+
+    calm: list[float] = field(default_factory=list)
+    episode: list[float] = field(default_factory=list)
+    is_wild: bool = False
+    level: float = 0.0
+    far: float = 0.0
+    rate: float = 0.0
+    top_level: float = 0.0
+    top_update: float = 0.0
+    top_rate: float = 0.0
+    told: tuple[int, float] = (-QUIET_STEPS, 0.0)
+
+    def add(self, step: int, loss: float, update: float, rate: float) -> HighLoss | None:
+        """Judge a step by its finite loss, the size of its update and its learning rate."""
+        if self.rate < rate <= self.top_rate:
+            self.calm, self.episode, self.far = [], [], 0.0
+        self.rate = rate
+        is_wild = update > WILD * self.top_update > 0
+        if not self.episode:
+            is_low = loss < min(self.level / 2, self.level - self.far)
+            if not (self.far and (is_wild or is_low or loss > self.level + self.far)):
+                self._learn(step, [loss], update)
+                return None
+            self.is_wild = False
+            while len(self.episode) < LEAD and self.calm[-1] > self.level + self.far / 2:
+                self.episode.insert(0, self.calm.pop())
+        self.episode.append(loss)
+        self.is_wild |= is_wild
+        found = None if (is_back := self._is_back()) else self._high_loss(step)
+        if is_back or len(self.episode) >= LONGEST or (found is not None and found.kind == "spike"):
+            last, self.episode = self.episode[len(self.episode) // 2 :], []
+            self.calm = self.calm if is_back else []
+            self._learn(0, last[-HISTORY:], update)
+        return found
+
+    def blown_up(self, step: int) -> HighLoss | None:
+        """Return the spike that has led to NaN in this step, if there is one."""
+        losses = self.episode
+        if len(losses) < 2 or losses[-1] <= self.level + self.far:
+            return None
+        return HighLoss("spike", step - len(losses), step, self.level, losses[-1])
+
+    def is_news(self, found: HighLoss) -> bool:
+        """Return whether to tell people: not if they have lately heard of a loss that was nearly as high."""
+        if found.step < self.told[0] + QUIET_STEPS and found.loss < 2 * self.told[1]:
+            return False
+        self.told = found.step, found.loss
+        return True
+
+    def _learn(self, step: int, losses: list[float], update: float) -> None:
+        calm = self.calm = (self.calm + losses)[-HISTORY:]
+        self.top_update, self.top_rate = max(self.top_update, update), max(self.top_rate, self.rate)
+        if len(calm) < RECENT:
+            self.far = 0.0
+        elif step % LEAD == 0 or not self.far:
+            self.level = min(median(calm), median(calm[-RECENT:]))
+            self.top_level = max(self.top_level, self.level)
+            # A loss that is not positive has no scale. One that has nearly vanished keeps that of its beginning.
+            self.far = max(6 * _noise(calm), self.level / 5, self.top_level / 50) if self.level > 0 else 0.0
+
+    def _is_back(self) -> bool:
+        last = self.episode[-min(PATIENCE, max(3, len(self.episode) // 2)) :]
+        is_near = self.level / 2 <= median(last) <= self.level + self.far * NEAR
+        return len(self.episode) > len(last) and is_near and max(last) <= self.level + self.far
+
+    def _high_loss(self, step: int) -> HighLoss | None:
+        losses = self.episode
+        if len(losses) < PATIENCE or len(losses) % LEAD:
+            return None
+        before, now = (median(part) - self.level for part in (losses[-PATIENCE:-RECENT], losses[-RECENT:]))
+        if now <= max(self.far * NEAR, 0.6 * before):  # it is on its way back
+            return None
+        turn, first = _last_turn(losses, self.far / 2), step - len(losses) + 1
+        if turn or self.is_wild:
+            is_due = len(losses) >= min(turn + PATIENCE, LONGEST)
+            return HighLoss("spike", first, first + turn, self.level, self.level + now) if is_due else None
+        is_due = len(losses) >= 2 * PATIENCE and now > self.far / 2
+        return HighLoss("shift", first, first, self.level, self.level + now) if is_due else None
+
+
+def _noise(losses: list[float]) -> float:
+    """Return about the standard deviation, whatever the trend is."""
+    return median(abs(after - before) for before, after in pairwise(losses))
+
+
+def _last_turn(losses: list[float], least: float) -> int:
+    """Return the last place at which the loss rises, or falls much faster than before, by ``least``. 0 for none."""
+    least, turn = max(least, 4 * _noise(losses)), 0
+    ahead = [median(losses[at : at + 3]) for at in range(len(losses) - 2)]
+    for at in range(1, len(ahead)):
+        before = ahead[max(0, at - 3)]
+        change, fallen = ahead[at] - before, max(0.0, ahead[max(0, at - 6)] - before)
+        is_faster = at >= 6 and -change - 1.5 * fallen > max(least, abs(before) / 10)
+        is_drop = losses[at - 1] > 4 * max(losses[at : at + 3]) > 0
+        if change > max(least, abs(before) / 10) or is_faster or is_drop:
+            turn = at
+    return turn

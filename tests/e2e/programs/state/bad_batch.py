@@ -1,0 +1,88 @@
+"""A training in which some batches of the last rank give NaN. It has buffers, a schedule and dropout."""
+
+import argparse
+import copy
+import os
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+import torch.nn.functional as F
+from common import CLASSES, FEATURES, finish, net, pace
+from torch.nn.parallel import DistributedDataParallel
+
+parser = argparse.ArgumentParser()
+parser.add_argument("--steps", type=int, default=60)
+parser.add_argument("--nan", type=int, nargs="*", default=[], help="the steps with such a batch")
+parser.add_argument("--once", type=Path, help="a folder for marks: each of them is bad only the first time")
+parser.add_argument("--gradient", action="store_true", help="the loss is finite, and one gradient is not")
+parser.add_argument("--leave-out", type=int, nargs="*", default=[], help="the steps in which it makes no update")
+parser.add_argument("--mends", choices=["skip", "reload", "scaler"], help="how it deals with them by itself")
+parser.add_argument("--saves", type=Path, help="a checkpoint that it writes every 10 steps, and continues from")
+parser.add_argument("--fsdp", action="store_true")
+args = parser.parse_args()
+
+
+def is_bad(step):
+    if step not in args.nan or rank != dist.get_world_size() - 1:
+        return False
+    if args.once is None:
+        return True
+    is_first = not (args.once / f"bad-{step}").exists()
+    (args.once / f"bad-{step}").touch()
+    return is_first
+
+
+dist.init_process_group("gloo")
+rank = dist.get_rank()
+torch.manual_seed(1)
+model = net()
+if args.fsdp:
+    from torch.distributed.device_mesh import init_device_mesh
+    from torch.distributed.fsdp import fully_shard
+
+    parallel = fully_shard(model, mesh=init_device_mesh("cpu", (dist.get_world_size(),)))
+else:
+    parallel = DistributedDataParallel(model)
+optimizer = torch.optim.AdamW(parallel.parameters(), lr=1e-2)
+schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, args.steps)
+scaler = torch.amp.GradScaler("cpu", enabled=args.mends == "scaler", growth_interval=20)
+start, kept = 0, None
+if args.saves is not None and args.saves.exists():
+    start, *states = torch.load(args.saves)
+    for each, state in zip((model, optimizer, schedule), states, strict=True):
+        each.load_state_dict(state)
+for step in range(start + 1, args.steps + 1):
+    drawn = torch.Generator().manual_seed(1000 * step + rank)
+    x, y = torch.randn(8, FEATURES, generator=drawn), torch.randint(CLASSES, (8,), generator=drawn)
+    bad = is_bad(step)
+    if bad and not args.gradient:
+        x[0, 0] = float("nan")
+    buffers = [each.clone() for each in model.buffers()]
+    loss = F.cross_entropy(parallel(x), y)
+    optimizer.zero_grad()
+    scaler.scale(loss).backward()
+    if args.gradient and step in args.nan:
+        model[0].weight.grad[0, 0] += float("inf") if bad else 0.0
+        dist.all_reduce(model[0].weight.grad.mul_(1 / dist.get_world_size()))
+    is_finite = args.mends != "skip" or all(each.grad.isfinite().all() for each in model.parameters())
+    if step not in args.leave_out and is_finite:
+        scaler.step(optimizer)
+        scaler.update()
+    else:
+        for buffer, before in zip(model.buffers(), buffers, strict=True):
+            buffer.copy_(before)
+    schedule.step()
+    if args.mends == "reload" and step % 10 == 0:
+        if all(each.isfinite().all() for each in model.parameters()):
+            kept = copy.deepcopy((model.state_dict(), optimizer.state_dict()))
+        else:
+            model.load_state_dict(kept[0])
+            optimizer.load_state_dict(copy.deepcopy(kept[1]))
+    if args.saves is not None and step % 10 == 0 and rank == 0:
+        torch.save((step, model.state_dict(), optimizer.state_dict(), schedule.state_dict()), f"{args.saves}.new")
+        os.replace(f"{args.saves}.new", args.saves)
+    pace(step)
+dist.barrier()
+finish(model, optimizer, step, schedule.get_last_lr())
+dist.destroy_process_group()
