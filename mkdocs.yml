@@ -57,6 +57,7 @@ nav:
       - resume.md
       - failures.md
       - detection.md
+      - bad-numbers.md
       - ending.md
       - resizing.md
       - quorum.md

@@ -65,8 +65,7 @@ class SpikeJudge:
         self.rate = rate
         is_wild = update > WILD * self.top_update > 0
         if not self.episode:
-            is_low = loss < min(self.level / 2, self.level - self.far)
-            if not (self.far and (is_wild or is_low or loss > self.level + self.far)):
+            if not (self.far and (is_wild or self._is_far(loss))):
                 self._learn(step, [loss], update)
                 return None
             self.is_wild = False
@@ -106,10 +105,13 @@ class SpikeJudge:
             # A loss that is not positive has no scale. One that has nearly vanished keeps that of its beginning.
             self.far = max(6 * _noise(calm), self.level / 5, self.top_level / 50) if self.level > 0 else 0.0
 
+    def _is_far(self, loss: float) -> bool:
+        return not min(self.level / 2, self.level - self.far) <= loss <= self.level + self.far
+
     def _is_back(self) -> bool:
         last = self.episode[-min(PATIENCE, max(3, len(self.episode) // 2)) :]
         is_near = self.level / 2 <= median(last) <= self.level + self.far * NEAR
-        return len(self.episode) > len(last) and is_near and max(last) <= self.level + self.far
+        return len(self.episode) > len(last) and is_near and not any(map(self._is_far, last[-3:]))
 
     def _high_loss(self, step: int) -> HighLoss | None:
         losses = self.episode

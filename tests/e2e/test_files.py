@@ -89,7 +89,7 @@ def test_a_manifest_from_the_future_is_refused(files: Path) -> None:
 
 
 def test_the_last_finite_state_is_in_files(tmp_path: Path) -> None:
-    policy = policy_of(tmp_path / "files", "interval_steps: 1, ")
+    policy = policy_of(tmp_path / "files", "interval_steps: 1, ") + "recovery: {on_nonfinite: report}\n"
     with running(tmp_path, "diverges.py", nnodes="2:2", policy=policy, run_id=RUN) as run:
         assert [node.wait_exit() for node in run.cluster.form("a", "b")] == [0, 0], run.logs()
         captured = [{e["step"] for e in run.cluster.all_events("checkpoint_captured", rank=rank)} for rank in (0, 1)]

@@ -103,7 +103,8 @@ def test_a_replica_that_comes_back_to_the_others_loses_no_step(tmp_path: Path) -
 
 
 def test_nan_on_all_ranks_is_named_with_its_step(tmp_path: Path) -> None:
-    with running(tmp_path, "unprotected.py", nnodes="2:2", env={"NAN_AT": "20"}) as run:
+    policy = "recovery: {on_nonfinite: report}\n"
+    with running(tmp_path, "unprotected.py", nnodes="2:2", policy=policy, env={"NAN_AT": "20"}) as run:
         nodes = run.cluster.form("a", "b")
         run.wait_step(30)
         wait_until("the status to name the step", lambda: "step 20" in not_covered(run.cluster))

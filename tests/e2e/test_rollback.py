@@ -78,7 +78,8 @@ def test_the_next_job_continues_from_the_rolled_back_history(tmp_path: Path, end
 
 def test_nan_on_all_ranks_is_undone_from_memory(tmp_path: Path) -> None:
     env = {"SPIKE": f"{SPIKE_AT}:nan", "HOLD_AT": "22"}
-    with running(tmp_path, *PROGRAM, nnodes="2:2", max_restarts=0, env=env) as run:
+    policy = "recovery: {on_nonfinite: report}\n"
+    with running(tmp_path, *PROGRAM, nnodes="2:2", max_restarts=0, policy=policy, env=env) as run:
         a, _ = run.cluster.form("a", "b")
         run.wait_held()
         kept = json.loads(lmres(run.cluster, "checkpoints", "list", "--json"))["steps"][0]

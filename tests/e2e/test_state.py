@@ -162,6 +162,7 @@ def test_a_program_that_goes_another_way_is_stopped(tmp_path: Path) -> None:
 
 def test_a_state_that_turns_to_nan_is_not_used_again(tmp_path: Path) -> None:
     policy = f"checkpoint: {{durable: {{directory: {tmp_path / 'files'}, interval_steps: 3, keep: 3}}}}\n"
+    policy += "recovery: {on_nonfinite: report}\n"
     with running(tmp_path, "nan_once.py", "FOLDER", nnodes="2:2", policy=policy, env={"HOLD_AT": "12"}) as run:
         run.cluster.form("a", "b")
         run.wait_step(6)

@@ -38,7 +38,7 @@ JUDGE = "the level of the loss"
 @dataclass(slots=True)
 class _Suspicion:
     """``since``: a step before any damage. ``step``: the first with parameters known not to be finite, else 0.
-    ``backward``: the steps that were complete at the last backward before it. ``is_sure``: only a snapshot has shown it."""
+    ``backward``: the complete steps at the last backward before it. ``is_sure``: only a snapshot has shown it."""
 
     since: int
     backward: int
@@ -63,6 +63,7 @@ class NumberWatch:
         self._has_backward = self._has_bad_loss = self._has_two_losses = False
         self._backward = self._updates = 0
         self._finite_at = settings.resume_step  # the last step with a snapshot
+        self._was_all_finite = settings.resume_step > 0
         self._top_update, self._doubted = 0.0, range(0)
         self._judge: spikes.SpikeJudge | None = None
         self._losses: list[float | None] = []
@@ -132,8 +133,9 @@ class NumberWatch:
                 suspicion.step, suspicion.is_sure = step, True
         elif finite and self._suspicion is not None and 0 < self._suspicion.step < step:
             self._suspicion = None
-        if finite and not all_finite and self._finite_at and not self._doubted:  # the optimizer's state
+        if finite and self._was_all_finite and not all_finite:  # the optimizer's state
             self._doubted = range(step, step + DOUBTED_STEPS)
+        self._was_all_finite = all_finite
         is_good = finite and not (self.acts and step in self._doubted)
         self._finite_at = step if is_good else self._finite_at
         return is_good

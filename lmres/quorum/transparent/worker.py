@@ -60,13 +60,7 @@ def attach(text: str, state: str | None, session: WorkerSession, counter: StepCo
 
     gloo.on_wait = on_wait
     engine = ReplicaEngine(state, replicas.rank, policy.adapter, session, counter)
-
-    def begin_again() -> None:
-        """NaN has reached all replicas. If none is missing, none must go on from its stored state without the others."""
-        if len(replicas.slots) == replicas.rules.size and not replicas.rules.trains_alone:
-            records.note_begun(False)
-
-    engine.call_before_bad_end(begin_again)
+    engine.call_before_bad_end(functools.partial(_begin_again, replicas, records))
     at_boundary, averaged = [], None
     before_giving: list[Callable[[int], None]] = [lambda _: engine.check_numbers()]
     if replicas.rules.trains_alone:
@@ -120,6 +114,12 @@ def _join(settings: ReplicaSettings, store: Store, keys: Keys, rank: int, ranks:
         ports=settings.ports,
         secret_file=settings.store.secret_file,
     )
+
+
+def _begin_again(replicas: Replicas, records: TrainingRecords) -> None:
+    """NaN has reached all replicas. If none is missing, none may go on from its stored state without the others."""
+    if len(replicas.slots) == replicas.rules.size and not replicas.rules.trains_alone:
+        records.note_begun(False)
 
 
 def _end_as_wrong(session: WorkerSession, replicas: Replicas) -> None:

@@ -2,7 +2,7 @@
 after each epoch, workers of the loader unless ``--no-workers``. With ``--bf16`` in mixed precision, with
 ``--deepspeed`` through DeepSpeed. ``--bare``: neither evaluation nor checkpoints. ``--stock``: early stopping instead
 of a callback of its own. ``--count``: its callback counts the steps. ``--wide``: two epochs of 11 steps.
-``--subclass``: a Trainer with a loss of its own."""
+``--subclass``: a Trainer with a loss of its own. With NAN set, the loss of step 5 is NaN in rank 1's first life."""
 
 import os
 import sys
@@ -51,6 +51,9 @@ class Pace(TrainerCallback):
 class HalfLoss(Trainer):
     def compute_loss(self, model, inputs, return_outputs=False, **more):
         loss, outputs = super().compute_loss(model, inputs, True, **more)
+        is_first_of_1 = (os.environ["RANK"], os.environ.get("LMRES_GENERATION")) == ("1", "1")
+        if "NAN" in os.environ and is_first_of_1 and self.state.global_step == 4 and model.training:
+            loss = loss * float("nan")
         return (loss / 2, outputs) if return_outputs else loss / 2
 
 
