@@ -208,6 +208,7 @@ class Trial:
         life = self.live("record", "record", keep=steps, images=self._folder / "images", **given)
         assert life.codes == [0] * self.ranks, life.err
         assert not life.noted("off"), life.noted("off")
+        assert len(life.noted("numbers")) <= 1, life.noted("numbers")
         return life
 
     def resumed(self, step: int, *, files: int = 0, **given: Any) -> Life:
@@ -407,6 +408,8 @@ def _attach(job: dict[str, Any], rank: int) -> Any:
         returned=note("returned"),
         proved=note("proved"),
         nonfinite=note("nonfinite"),
+        send=lambda message: note("numbers")(message.detail) if hasattr(message, "trouble") else None,
+        end_for=lambda found: note("off")(found.detail),
         off=note("off"),
         armed=note("armed"),
         replays=note("replays"),
@@ -427,6 +430,8 @@ def _attach(job: dict[str, Any], rank: int) -> Any:
         topology="",
         replay_every=REPLAY_EVERY,
         adapter=job["adapter"],
+        on_nonfinite="retry",
+        on_spike="skip",
     )
     settings = replace(settings, **job["settings"])
 

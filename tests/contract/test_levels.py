@@ -201,7 +201,7 @@ def test_a_new_job_with_fewer_steps_than_the_state_is_refused(program: Start) ->
 
 def test_a_batch_with_nan_after_the_capture_does_not_come_back(program: Start) -> None:
     trial = program("stops.py", "bad_batch")
-    assert trial.recorded(8).noted("nonfinite")
+    assert trial.recorded(8, settings={"on_nonfinite": "report"}).noted("nonfinite")
     resumed = trial.resumed(8)
     assert resumed.noted("nonfinite") == []
     assert resumed.last_words == trial.live("clean", "clean", arguments=["plain"]).last_words

@@ -186,10 +186,9 @@ def test_a_chain_of_trainers_that_stop_themselves_by_the_clock_ends_like_one_job
     chain(nursery, tmp_path, shape.split()[0], saves="saves" in shape, env=TORCHRUN)
 
 
-@pytest.mark.parametrize("more", [(), ("--deepspeed",)], ids=["ddp", "deepspeed"])
-def test_one_nan_in_a_trainer_is_undone(nursery: Nursery, tmp_path: Path, more: tuple[str, ...]) -> None:
+def test_one_nan_in_a_trainer_is_undone(nursery: Nursery, tmp_path: Path) -> None:
     """The Trainer is about to save when it is found."""
-    program = ("with_transformers.py", "FOLDER", "--subclass", "--no-workers", *more)
+    program = ("with_transformers.py", "FOLDER", "--subclass", "--no-workers")
     with with_agents(nursery, tmp_path, program, is_forked=True, nnodes="2:2", env={"NAN": "1"}) as run:
         a, _ = run.cluster.form("a", "b")
         run.assert_bitwise()

@@ -4,7 +4,7 @@ import contextlib
 import functools
 import math
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 
 import torch
 
@@ -30,17 +30,13 @@ class Readings:
         """Each sampled parameter, its address, and the view of its elements."""
         self._before: torch.Tensor | None = None
 
-    def read_losses(self, tensors: Sequence[object], then: Callable[[float], None]) -> None:
-        """Read the scalars from which a backward begins, without the factor of a gradient scaler."""
-        for tensor in tensors:
-            if isinstance(tensor, torch.Tensor) and tensor.numel() == 1 and tensor.is_floating_point():
-                with quiet(), contextlib.suppress(CaptureError):  # a tensor without values, or of an unknown class
-                    loss = local(tensor, "the loss")
-                    for scaler in self._objects.scalers if len(self._objects.scalers) else ():
-                        if (scale := getattr(scaler, "_scale", None)) is not None and scale.device == loss.device:
-                            loss = loss / scale
-                            break
-                    self._read(loss, lambda value: then(scalar(value)))
+    def read_loss(self, tensor: torch.Tensor, then: Callable[[float], None]) -> None:
+        """Read a scalar from which a backward begins, without the factor of a gradient scaler."""
+        scales = (getattr(scaler, "_scale", None) for scaler in self._objects.scalers)
+        with quiet(), contextlib.suppress(CaptureError):  # a tensor without values, or of an unknown class
+            loss = local(tensor, "the loss")
+            scale = next((each for each in scales if each is not None and each.device == loss.device), None)
+            self._read(loss if scale is None else loss / scale, lambda value: then(scalar(value)))
 
     def read_update(self, then: Callable[[float], None]) -> None:
         """Read how far the sample has moved since the last call, as the root of the mean square. 0 if that is not

@@ -60,7 +60,8 @@ class NumberWatch:
         self._careful = range(settings.careful_since + 1, settings.careful_until + 1)
         self._suspicion: _Suspicion | None = None
         self._loss: float | None = None  # the sum since the last update
-        self._has_backward = self._has_bad_loss = self._has_two_losses = False
+        self._has_backward = self._has_loss = self._has_bad_loss = self._has_asked = False
+        self._judged_from = 0
         self._backward = self._updates = 0
         self._finite_at = settings.resume_step  # the last step with a snapshot
         self._was_all_finite = settings.resume_step > 0
@@ -90,14 +91,20 @@ class NumberWatch:
 
     def at_backward(self, tensors: Sequence[torch.Tensor]) -> None:
         steps, self._has_backward = self._engine.steps, True
-        self.readings.read_losses(tensors, functools.partial(self._saw_loss, steps))
+        for tensor in tensors:
+            if isinstance(tensor, torch.Tensor) and tensor.numel() == 1 and tensor.is_floating_point():
+                if not self._has_loss:
+                    self._has_loss = True
+                    ranks.note_loss()
+                self.readings.read_loss(tensor, functools.partial(self._saw_loss, steps))
         if self._is_careful(steps + 1):  # so the other ranks know before their update where it began
             self.readings.poll(waits=True)
 
     def updated(self, step: int, optimizer: torch.optim.Optimizer | None, *, is_new: bool) -> None:
         """Handle the end of an optimizer's step. ``is_new``: no other optimizer has made this step before."""
         if is_new or self._has_backward:
-            self._has_two_losses |= not is_new
+            if not is_new:  # of models that play against each other, no loss has to fall
+                self._judged_from = step + spikes.PATIENCE
             rate = optimizer.param_groups[0].get("lr") if optimizer is not None and optimizer.param_groups else None
             rate = float(rate) if isinstance(rate, (int, float)) else 0.0
             self.readings.read_update(functools.partial(self._saw_update, step, rate, is_new))
@@ -168,22 +175,27 @@ class NumberWatch:
         if update > HUGE * self._top_update > 0 and self._updates > DOUBTED_STEPS:
             self._doubted = range(step, step + DOUBTED_STEPS)
         self._top_update, self._updates = max(self._top_update, update), self._updates + 1
-        if self._judge is None and loss is not None and ranks.judges_loss(self._updates):
-            self._judge = spikes.SpikeJudge(**self._engine.learned.get(JUDGE, {}))
-            self._engine.learned[JUDGE] = vars(self._judge)
-        if self._judge is None or not is_new:
-            return
-        self._losses.append(loss if loss is not None and math.isfinite(loss) else None)
-        # Of models that play against each other, no loss has to fall.
-        if loss is not None and is_finite and not self._has_two_losses and step not in self._engine.skips:
-            self._judge_loss(self._judge, self._judge.add(step, loss, update, rate))
+        if loss is not None and not self._has_asked:
+            self._has_asked = True
+            if ranks.judges_loss():
+                self._judge = spikes.SpikeJudge(**self._engine.learned.get(JUDGE, {}))
+                self._engine.learned[JUDGE] = vars(self._judge)
+        if self._judge is not None and is_new:
+            self._follow(self._judge, step, math.nan if loss is None else loss, update, rate)
+
+    def _follow(self, judge: spikes.SpikeJudge, step: int, loss: float, update: float, rate: float) -> None:
+        """Judge a step, and now and then send the losses."""
+        self._losses.append(loss if math.isfinite(loss) else None)
+        if math.isfinite(loss + update) and step >= self._judged_from and step not in self._engine.skips:
+            self._answer(judge, judge.add(step, loss, update, rate))
         elif self._settings.on_spike == "skip" and self._suspicion is not None and self._suspicion.step == step:
-            self._judge_loss(self._judge, self._judge.blown_up(step))
-        if len(self._losses) >= MAX_LOSSES or time.monotonic() > self._sent_s + LOSSES_EVERY_S or self.found:
+            self._answer(judge, judge.blown_up(step))
+        is_due = len(self._losses) >= MAX_LOSSES or time.monotonic() > self._sent_s + LOSSES_EVERY_S
+        if is_due or self.found or (self._suspicion is not None and self._suspicion.step == step):
             self._report.send(Losses(step, tuple(self._losses), min(update, 1e18) if math.isfinite(update) else None))
             self._losses, self._sent_s = [], time.monotonic()
 
-    def _judge_loss(self, judge: spikes.SpikeJudge, high: spikes.HighLoss | None) -> None:
+    def _answer(self, judge: spikes.SpikeJudge, high: spikes.HighLoss | None) -> None:
         if high is None:
             return
         since = max(1, high.step - spikes.MARGIN - 1)

@@ -397,7 +397,9 @@ class ProgramEngine(ReleasedEngine):
 
     def is_skipped(self, optimizer: torch.optim.Optimizer | None) -> bool:
         """Return whether the step that this optimizer is about to make is skipped. None: it is inside a framework's."""
-        if not self.skips or self.phase != "live" or self.inside >= ASIDE:
+        if not self.skips or self.resumer is not None or self.inside >= ASIDE:
+            return False
+        if optimizer is None and self.phase != "live":  # a framework builds its state
             return False
         stepped = self.rounds.stepped
         is_new = optimizer is None or not stepped or self.objects.optimizers.use(optimizer, self.steps) in stepped

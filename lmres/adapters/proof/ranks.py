@@ -118,13 +118,18 @@ def own() -> int:
     return int(os.environ.get("RANK", "0"))
 
 
-def judges_loss(updates: int) -> bool:
-    """Return whether this rank, which has a loss, speaks for the run. That is rank 0. If that has said nothing in the
-    first few ``updates``, it is the last rank, which ends a pipeline."""
+def note_loss() -> None:
+    """Call it before this rank's first backward from a loss."""
     with contextlib.suppress(RuntimeError):  # a rank has died, which the agents handle
-        if has_others() and _rank() == 0:
+        if own() == 0 and has_others():
             _store().set(HAS_LOSS, "yes")
-        elif has_others() and updates == 3 and _rank() == torch.distributed.get_world_size() - 1:
+
+
+def judges_loss() -> bool:
+    """Return whether this rank's loss stands for the run, once its first step is complete. That is rank 0's, or else
+    that of the last rank, which ends a pipeline."""
+    with contextlib.suppress(RuntimeError):
+        if has_others() and _rank() == torch.distributed.get_world_size() - 1:
             return not _store().check([HAS_LOSS])
     return own() == 0
 

@@ -87,7 +87,8 @@ def protect(interval_steps=1):
         pass
 
     report = SimpleNamespace(captured=ignore, armed=ignore, off=NOTES.problems.append, pause_at=lambda: 0)
-    report.unsought = NOTES.problems.append
+    report.unsought = report.end_for = NOTES.problems.append
+    report.send = ignore
     settings = ResumeSettings(
         vault="",
         run_id="",
@@ -98,6 +99,8 @@ def protect(interval_steps=1):
         overhead_budget=0.01,
         topology="",
         replay_every=0,
+        on_nonfinite="retry",
+        on_spike="skip",
     )
     attachment = build(settings, Vault(), None, report, ignore, on_failure=NOTES.problems.append)
     attachment.end.has_vault = False  # this one cannot wait for a last step
