@@ -73,3 +73,15 @@ def test_exact_after_a_worker_and_a_node_are_killed(tmp_path: Path, kind: str, n
             logged = last["step"] - settled["step"] if rank == 0 else 0
             assert last["syncs"] - settled["syncs"] == logged, rank
             assert last["registered"] - settled["registered"] <= LATER_PINS, rank
+
+
+@pytest.mark.gpus(2)
+def test_one_nan_is_undone_and_its_rank_is_named(tmp_path: Path) -> None:
+    env = {"FAKECUDA_LAG_S": "0.002", "NAN_AT": "12"}
+    with kit.running(tmp_path, PROGRAM, "fsdp2", "16", nnodes="2:2", env=env) as run:
+        nodes = run.cluster.form("a", "b")
+        assert [node.wait_exit() for node in nodes] == [0, 0], run.logs()
+        clean, ours = clean_end(run.reference, run.ranks), ends(run.folder)
+        assert {r: end.split()[0] for r, end in ours.items()} == {r: end.split()[0] for r, end in clean.items()}
+        fault = nodes[0].wait_event("fault_detected", failure_class="bad_numbers")
+        assert [each["rank"] for each in fault["suspects"]] == [1] and "step 12" in fault["detail"]

@@ -28,7 +28,7 @@ class Readings:
         self._waiting: deque[tuple[Arriving | torch.Tensor, Callable[[torch.Tensor], None]]] = deque()
         self._sample: list[tuple[torch.Tensor, int, torch.Tensor]] = []
         """Each sampled parameter, its address, and the view of its elements."""
-        self._before: torch.Tensor | None = None
+        self._before: list[float] = []
 
     def read_loss(self, tensor: torch.Tensor, then: Callable[[float], None]) -> None:
         """Read a scalar from which a backward begins, without the factor of a gradient scaler."""
@@ -56,7 +56,7 @@ class Readings:
 
     def forget(self) -> None:
         """Release the program's tensors. Any thread may call it."""
-        self._sample, self._before = [], None
+        self._sample, self._before = [], []
 
     def first_not_finite(self) -> str:
         """Return the name of the first parameter that is not finite, or "". It reads them all, and waits."""
@@ -68,13 +68,11 @@ class Readings:
         self.poll()
 
     def _moved(self, then: Callable[[float], None], values: torch.Tensor) -> None:
-        with quiet():
-            before, self._before = self._before, values.double()
-            before = before if before is not None and before.shape == values.shape else self._before
-            distance = scalar(torch.dist(before, self._before))
-            if not math.isfinite(distance):
-                distance = 0.0 if is_finite(values) else math.nan
-        then(distance / math.sqrt(values.numel()))
+        before, now = self._before, values.tolist()
+        self._before, distance = now, math.dist(before if len(before) == len(now) else now, now)
+        if not math.isfinite(distance):
+            distance = 0.0 if all(map(math.isfinite, now)) else math.nan
+        then(distance / math.sqrt(len(now)))
 
     def _choose(self) -> None:
         parts = [part for _, tensor, part in self._parameters() if tensor.requires_grad and part.is_floating_point()]

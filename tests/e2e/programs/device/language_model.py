@@ -106,6 +106,8 @@ def main(kind, steps):
     for step, tokens in zip(range(1, int(steps) + 1), batches(), strict=False):
         with torch.autocast("cuda", dtype=torch.bfloat16):
             loss = F.cross_entropy(model(tokens[:, :-1]).flatten(0, 1).float(), tokens[:, 1:].flatten())
+        if (str(step), RANK, os.environ["LMRES_GENERATION"]) == (os.environ.get("NAN_AT"), 1, "1"):
+            loss = loss * float("nan")
         loss.backward()
         nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()
