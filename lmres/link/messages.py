@@ -96,6 +96,12 @@ class KeptOpen(LinkMessage, frozen=True):
     checksums: frozenset[int]
 
 
+class UsualPlaces(LinkMessage, frozen=True):
+    """The places that each step passes, as ``lmres.scout.hangs.places.checksums``."""
+
+    checksums: frozenset[int]
+
+
 class Compiled(LinkMessage, frozen=True):
     """The worker has written a new bundle of compiled code."""
 

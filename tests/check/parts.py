@@ -106,6 +106,7 @@ ALONE = {
     "e2e/test_size.py",
     "e2e/test_store_fails.py::test_a_store_frozen_for_20_seconds_is_forgiven",
     "e2e/test_stragglers.py",
+    "e2e/test_stuck.py",
 }
 """Tests of hangs, stragglers, heartbeats and false alarms. The load of another test would be a fault that they have not
 planted, so no other test runs beside them. The stories have limits of several seconds instead."""

@@ -4,6 +4,7 @@ import pytest
 
 from lmres.link import messages
 from lmres.link.messages import MAX_CHARS, LinkReader
+from lmres.scout.hangs.places import MAX_PLACES
 
 
 @pytest.mark.parametrize(
@@ -13,6 +14,7 @@ from lmres.link.messages import MAX_CHARS, LinkReader
         messages.Modules(bytes(range(256)) * 100),
         messages.KeptOpen(frozenset({1, 2})),
         messages.ReplicasMet(messages.Participation(step=3, sender=1)),
+        messages.UsualPlaces(frozenset(range(2**32 - MAX_PLACES, 2**32))),
         messages.Release(),
     ],
     ids=lambda message: type(message).__name__,

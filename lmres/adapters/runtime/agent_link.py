@@ -89,6 +89,8 @@ class WorkerSession:
         self.may_be_helper = False
         if self.signals is not None:
             self.signals.at_step()
+        if self.watch is not None:
+            self.watch.places.stepped()
 
     def note_crash(self) -> None:
         self.crashing = True

@@ -27,6 +27,7 @@ import torch
 from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.watch.device_pace import DevicePacer
 from lmres.adapters.watch.groups import WatchedGroup
+from lmres.adapters.watch.places import PlaceFinder
 from lmres.adapters.watch.timeline import DeviceTimeline
 from lmres.link import page as layout
 from lmres.link.page import COUNTERS, COUNTERS_AT, EVENT_AT, EVENT_PHASE, GROUP_AT, GROUP_BYTES, NOTE, OP
@@ -54,6 +55,7 @@ class WorkerWatch:
         self.sync: tuple[WatchedGroup, int] | None = None
         """A synchronous operation that has just been entered. The next wait is for it."""
         self.device = DeviceTimeline(session.page, self.started)
+        self.places = PlaceFinder(session.send)
         self._pacer = DevicePacer(session.page, self.device)
         self._page = session.page
         self._events = session.events

@@ -130,6 +130,8 @@ class Reported:
     """It takes no snapshots."""
     kept_open: frozenset[int] | None = None
     """Checksums of the files that it keeps open for writing. None before its first step."""
+    usual_places: frozenset[int] = frozenset()
+    """Checksums of the places that each of its steps passes. Empty before its third step."""
     saves: deque[str] = field(default_factory=lambda: deque(maxlen=MAX_SAVES))
     """The paths of the program's last own checkpoints."""
     loads: str = ""
@@ -166,6 +168,8 @@ class Reported:
                 self.unprotected = True
             case messages.KeptOpen():
                 self.kept_open = message.checksums
+            case messages.UsualPlaces():
+                self.usual_places = message.checksums
             case messages.ProgramSaves():
                 self.saves.append(message.path)
             case messages.ProgramLoads():

@@ -11,10 +11,9 @@ from __future__ import annotations
 import ctypes
 import os
 import re
+import sys
 import time
-
-from lmres.scout.hangs.report import MAX_STACK_LINES
-from lmres.system.stacks import innermost
+from pathlib import Path
 
 FILE = "/memfd:lmres-stacks"
 MAX_WAIT_S = 0.5
@@ -22,11 +21,12 @@ MAX_BYTES = 1 << 20
 
 _POLL_S = 0.005
 _QUIET_POLLS = 4
+_UNTIL_MONOTONIC = ("0x1", "0x1")  # the first arguments of clock_nanosleep, as Python calls it since 3.11
 _FRAME = re.compile(r'^  File "(.*)", line (\d+|\?\?\?) in (.*)$')
 
 
 def read_stacks(pid: int, signal: int, fd: int, timeout_s: float = MAX_WAIT_S) -> tuple[str, ...]:
-    """Return the frames of the main thread, outermost first, as ``FILE:LINE FUNCTION``; at most 40.
+    """Return the frames of the main thread, outermost first, as ``FILE:LINE FUNCTION``.
 
     The result is empty if the process has no handler, is stopped, gone or does not answer in time, or if the
     descriptor refers to another file. The caller must ensure that ``pid`` is still the worker, for example as its
@@ -89,4 +89,19 @@ def parse(text: str) -> tuple[str, ...]:
             current = False
         elif current and (frame := _FRAME.match(line)) is not None:
             frames.append(f"{frame[1]}:{frame[2]} {frame[3]}")
-    return innermost(frames[::-1], MAX_STACK_LINES)
+        elif current and line == "  ...":  # it writes at most 100 frames
+            frames.append("...")
+    return tuple(frames[::-1])
+
+
+def sleep_left_ms(pid: int) -> int:
+    """Return how long the main thread will stay in ``time.sleep``. 0 if it is elsewhere, or that cannot be read."""
+    try:
+        _, clock, flags, address = Path(f"/proc/{pid}/syscall").read_text().split()[:4]
+        if "nanosleep" not in Path(f"/proc/{pid}/wchan").read_text() or (clock, flags) != _UNTIL_MONOTONIC:
+            return 0
+        with open(f"/proc/{pid}/mem", "rb", buffering=0) as memory:
+            end_s = int.from_bytes(os.pread(memory.fileno(), 8, int(address, 16)), sys.byteorder)
+    except (OSError, ValueError):
+        return 0
+    return max(0, round(1000 * (end_s - time.monotonic())))

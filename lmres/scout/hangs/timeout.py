@@ -11,6 +11,8 @@ in a thread whose phases are not recorded.) The policy's ``hang_timeout_s`` sets
   not in ``_SHORT``: own code, a forward that is compiled again, or a checkpoint may take long. So may the first batch
   of an epoch. It is two hours before the first forward: a program may prepare its data then, while the other ranks
   wait. The longest pause is kept when workers restart, because the program is the same.
+- A worker that is *stuck* has the short limit in any phase: its device stands still, or it stays at a place that each
+  step passes (``places``). Pauses at rare places do not raise this limit.
 
 A worker that restores a state runs the set-up and a first step, as earlier workers have. If these ran on the same node,
 it has a shorter limit until its first new step is complete (``resume_timeout_ms``). While a loop seeks, it must mark
@@ -34,6 +36,7 @@ from lmres.scout.hangs.report import Phase
 AUTO_FACTOR = 10
 AUTO_LEAST_MS = 60_000
 AUTO_MOST_MS = 1_800_000
+FIRST_LOOK_MS = 10_000  # the place of a shorter pause is not worth a signal, and counts as usual
 SLOW_LEAST_MS = 600_000
 """The least limit for phases that may take long: a start, a checkpoint, the program's own code."""
 SET_UP_MS = 7_200_000
@@ -49,9 +52,11 @@ _NOT_ITS_OWN: frozenset[Phase] = frozenset({"collective", "checkpoint_io"})
 @dataclass(slots=True)
 class History:
     """The longest pauses between two events of a worker in this run: after its first step, during the program's set-up,
-    and between the two. ``has_stepped``: a worker has come through to its first step, so the last two are known."""
+    and between the two. ``has_stepped``: a worker has come through to its first step, so the last two are known.
+    ``usual_ms``: as ``longest_ms``, but without the pauses at rare places."""
 
     longest_ms: int = 0
+    usual_ms: int = 0
     set_up_ms: int = 0
     first_step_ms: int = 0
     has_stepped: bool = False
@@ -63,8 +68,9 @@ class History:
         else:
             self.set_up_ms = max(self.set_up_ms, pause_ms)
 
-    def note(self, pause_ms: int) -> None:
+    def note(self, pause_ms: int, usual_ms: int = 0) -> None:
         self.longest_ms = max(self.longest_ms, pause_ms)
+        self.usual_ms = max(self.usual_ms, usual_ms)
 
 
 def teaches(phase: Phase, *, stopped: bool) -> bool:
@@ -87,7 +93,7 @@ def timeout_ms(
         if phase == "start" and steps == 0 and not stopped:
             return SET_UP_MS
         is_short = steps >= SETTLED_STEPS and phase in _SHORT and not first_batch
-        return _usual_ms(history) if is_short else max(_usual_ms(history), SLOW_LEAST_MS)
+        return max(auto_ms(history.longest_ms), 0 if is_short else SLOW_LEAST_MS)
     fixed_ms = max(1, round(setting_s * 1000))
     if (steps == 0 or phase == "end") and not stopped:
         return max(SLOW_LEAST_MS, START_FACTOR * fixed_ms)
@@ -104,16 +110,16 @@ def resume_timeout_ms(
     """
     if not history.has_stepped or phase in ("loader", "checkpoint_io", "end") or (phase != "start" and not in_loop):
         return None
-    least_ms = (
-        _usual_ms(history) if setting_s == "auto" else max(round(START_FACTOR * setting_s * 1000), RESUME_LEAST_MS)
-    )
+    least_ms = auto_ms(history.longest_ms)
+    if setting_s != "auto":
+        least_ms = max(round(START_FACTOR * setting_s * 1000), RESUME_LEAST_MS)
     if not in_loop:  # the program may do more than at its first start, such as look for its checkpoint
         return START_FACTOR * max(least_ms, history.set_up_ms)
     return max(least_ms, START_FACTOR * max(history.first_step_ms, history.longest_ms))
 
 
-def _usual_ms(history: History) -> int:
-    return min(max(AUTO_FACTOR * history.longest_ms, AUTO_LEAST_MS), AUTO_MOST_MS)
+def auto_ms(pause_ms: int) -> int:
+    return min(max(AUTO_FACTOR * pause_ms, AUTO_LEAST_MS), AUTO_MOST_MS)
 
 
 @dataclass(slots=True)

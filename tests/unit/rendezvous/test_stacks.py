@@ -2,10 +2,16 @@
 
 import faulthandler
 import os
+import subprocess
+import sys
 import tempfile
 
-from lmres.rendezvous.workers.stacks import parse, read_stacks
+import pytest
+
+from lmres.rendezvous.workers.stacks import parse, read_stacks, sleep_left_ms
 from lmres.scout.hangs.report import MAX_STACK_LINES
+from lmres.system.stacks import innermost
+from tests.waiting import until
 
 TEXT = """Thread 0x00007f0000000001 (most recent call first):
   File "/usr/lib/python3/threading.py", line 320 in wait
@@ -43,13 +49,15 @@ def test_other_text_has_no_frames() -> None:
 def test_only_the_innermost_frames_of_a_deep_stack_are_kept() -> None:
     frames = "\n".join(f'  File "a.py", line {n} in f{n}' for n in range(99))
     found = parse(f"Current thread 0x1 (most recent call first):\n{frames}\n  ...\n")
+    assert found[0] == "...", "it is known that frames are missing"
+    found = innermost(found, MAX_STACK_LINES)
     assert len(found) == MAX_STACK_LINES
     assert found[-1] == "a.py:0 f0"
 
 
 def test_the_frame_of_the_program_is_kept_below_any_number_of_ours() -> None:
     ours = '  File "/site-packages/lmres/quorum/manager.py", line 1 in wait\n' * 60
-    found = parse(f'Current thread 0x1:\n{ours}  File "train.py", line 7 in main\n')
+    found = innermost(parse(f'Current thread 0x1:\n{ours}  File "train.py", line 7 in main\n'), MAX_STACK_LINES)
     assert len(found) == MAX_STACK_LINES and found[:2] == ("train.py:7 main", "...")
 
 
@@ -69,3 +77,17 @@ def test_no_signal_is_sent_to_a_process_without_a_handler() -> None:
     assert read_stacks(os.getpid(), 61, 0, 0.05) == ()
     assert read_stacks(os.getpid(), 0, -1, 0.05) == ()
     assert read_stacks(1 << 30, 61, 0, 0.05) == ()
+
+
+@pytest.mark.skipif(sys.version_info < (3, 11), reason="time.sleep calls select")
+def test_the_end_of_a_sleep_is_known_and_that_of_other_waits_is_not() -> None:
+    with subprocess.Popen(
+        [sys.executable, "-Sc", "import time; input(); time.sleep(1e6)"], stdin=subprocess.PIPE
+    ) as child:
+        try:
+            assert child.stdin is not None and sleep_left_ms(child.pid) == 0
+            os.write(child.stdin.fileno(), b"\n")
+            assert until(lambda: sleep_left_ms(child.pid), "the child sleeps") == pytest.approx(1e9, rel=0.01)
+        finally:
+            child.kill()
+    assert sleep_left_ms(child.pid) == 0

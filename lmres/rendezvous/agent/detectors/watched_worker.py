@@ -8,11 +8,15 @@ from lmres.gemini.protocol.limits import round_limit_s
 from lmres.rendezvous.workers.process import WorkerProcess
 from lmres.rendezvous.workers.proctree import read_process
 from lmres.rendezvous.workers.progress import PageView
-from lmres.rendezvous.workers.stacks import read_stacks
-from lmres.scout.hangs.report import NOT_ARMED, WORK_PHASES, DevicePace, RankPace, WorkerObservation
+from lmres.rendezvous.workers.stacks import MAX_WAIT_S, read_stacks, sleep_left_ms
+from lmres.scout.hangs import report, timeout
+from lmres.scout.hangs.places import is_usual
+from lmres.scout.hangs.report import MAX_STACK_LINES, NOT_ARMED, WORK_PHASES, DevicePace, RankPace, WorkerObservation
 from lmres.scout.hangs.timeout import SET_UP_MS, History, Quiet, resume_timeout_ms, teaches, timeout_ms
+from lmres.system.stacks import innermost
 
 FIRST_WORD_MS = 60_000
+_BY_PLACE = ("user", "forward")  # the phases in which the limit depends on the place
 _SURE_STATES = frozenset("TtZX")
 """Process states that count at once. Other states change quickly, so they count only when seen twice in a row."""
 
@@ -47,6 +51,7 @@ class WatchedWorker:
         self._first: PageView | None = None
         self._was_stopped = False
         """Whether the worker was stopped (SIGSTOP) during the current pause."""
+        self._at_usual: list[bool] = []  # what each look at its stack has found in the current pause
 
     def look(self, at_ms: int, *, excused: bool) -> None:
         """Read the worker's page and state, and learn from a pause that has just ended.
@@ -75,7 +80,7 @@ class WatchedWorker:
         self.problem = ""
         moved = self.view is None or _count(view) != _count(self.view)
         self._learn(self.quiet.saw(_count(view), view.event_ns // 1_000_000, at_ms))
-        self.view = view
+        self.view, self._at_usual = view, [] if moved else self._at_usual
         self._was_stopped = self.is_stopped or (self._was_stopped and not moved)
         if self._first is None and view.first_ns:
             self._first = view
@@ -88,15 +93,19 @@ class WatchedWorker:
     def learn_from_alarm(self) -> None:
         """Learn from the current pause if it has raised an alarm."""
         if self.overdue:
-            self._learn(self.quiet.quiet_ms)
+            self._learn(self.quiet.quiet_ms, is_alarm=True)
 
-    def _learn(self, pause_ms: int) -> None:
+    def _learn(self, pause_ms: int, *, is_alarm: bool = False) -> None:
         view = self.view
         if view is None:
             return
         if self._first is not None:
             if teaches(view.phase, stopped=self._was_stopped):
-                self._history.note(pause_ms)
+                # A device or a backward may wait for the evaluation of another rank, and the second step may compile.
+                device = view.device or report.DeviceObservation(state="idle")
+                is_own = view.phase in _BY_PLACE and all(self._at_usual) and 2 * device.stall_ms < pause_ms
+                usual_ms = pause_ms if is_own else device.quiet_ms if device.state == "works" or is_alarm else 0
+                self._history.note(pause_ms, usual_ms if self.steps >= timeout.SETTLED_STEPS - 1 else 0)
         elif not self._was_stopped:
             self._history.note_start(pause_ms, phase=view.phase, in_loop=view.in_loop)
 
@@ -115,6 +124,23 @@ class WatchedWorker:
         )
         if self.is_resuming and not self.is_stopped:  # copying the state into the program shows no progress
             self.timeout_ms += round(1000 * round_limit_s(self.worker.reported.restore_bytes))
+        stuck_ms, is_settled = timeout.auto_ms(history.usual_ms), self.steps >= timeout.SETTLED_STEPS
+        if setting_s == "auto" and is_settled and view is not None and self._is_stuck(view, stuck_ms):
+            self.timeout_ms = stuck_ms
+
+    def _is_stuck(self, view: PageView, limit_ms: int) -> bool:
+        """Return whether its device has stood still for this limit, or it has stayed at a usual place. The stack is
+        read twice in a pause: as soon as the pause could raise the limit, and when it has reached it."""
+        device, usual = view.device, self.worker.reported.usual_places
+        if device is not None and device.state != "idle" and device.quiet_ms >= limit_ms:
+            return True
+        if not usual or not self.watched or view.phase not in _BY_PLACE:
+            return False
+        due_ms = limit_ms if self._at_usual else max(timeout.FIRST_LOOK_MS, self._history.usual_ms)
+        if self._at_usual in ([], [True]) and self.quiet.quiet_ms >= due_ms:
+            # A sleep that outlasts the long limit ends as a hang wherever it is.
+            self._at_usual.append(sleep_left_ms(self._pid) > self.timeout_ms or is_usual(self.stack(MAX_WAIT_S), usual))
+        return self._at_usual == [True, True]
 
     @property
     def is_resuming(self) -> bool:
@@ -126,7 +152,8 @@ class WatchedWorker:
         """Number of steps seen in this generation."""
         if self._first is None or self.view is None:
             return 0
-        return max(1, self.view.step - self._first.step + 1)
+        least = timeout.SETTLED_STEPS if self.worker.reported.usual_places else 1  # many may precede the first look
+        return max(least, self.view.step - self._first.step + 1)
 
     @property
     def watched(self) -> bool:
@@ -194,7 +221,7 @@ class WatchedWorker:
             quiet_ms=self.quiet.quiet_ms,
             state=self.state,
             groups=view.groups if view is not None and not blind else (),
-            stack=stack,
+            stack=innermost(stack, MAX_STACK_LINES),
             blind=blind[:200],
             timeout_ms=self.timeout_ms,
             on_way_back=self.is_resuming,

@@ -1,0 +1,6 @@
+"""Importing this shortens only the limit of one minute for hangs. For ``Cluster.imported``, not for a test itself."""
+
+from lmres.scout.hangs import timeout
+
+timeout.AUTO_LEAST_MS = 3_000
+timeout.FIRST_LOOK_MS = 500
