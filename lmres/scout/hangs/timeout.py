@@ -70,7 +70,7 @@ class History:
 
     def note(self, pause_ms: int, usual_ms: int = 0) -> None:
         self.longest_ms = max(self.longest_ms, pause_ms)
-        self.usual_ms = max(self.usual_ms, usual_ms)
+        self.usual_ms = max(self.usual_ms, min(usual_ms, pause_ms))
 
 
 def teaches(phase: Phase, *, stopped: bool) -> bool:

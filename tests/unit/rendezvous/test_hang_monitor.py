@@ -20,7 +20,9 @@ from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.records import Member
 from lmres.rendezvous.workers.process import Reported, WorkerPlace, WorkerProcess
 from lmres.rendezvous.workers.progress import PageView
+from lmres.scout.hangs.places import checksums
 from lmres.scout.hangs.report import (
+    DeviceObservation,
     DevicePace,
     GroupObservation,
     HangReport,
@@ -555,3 +557,74 @@ def test_exit_handlers_have_two_hours(scene: Scene) -> None:
     assert scene.hang_monitor.alarm.report is None
     scene.go(200_000)
     assert scene.hang_report.alarm
+
+
+# -- workers that are stuck --------------------------------------------------------------------------------------------
+
+USUAL, RARE = ("train.py:7 main",), ("train.py:9 main", "train.py:2 evaluate")
+
+
+class Stuck(Scene):
+    """With ``auto``. All steps so far were made before the first turn. ``stacks``: what the next looks find."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        super().__init__(setting="auto")
+        self.stacks: list[tuple[str, ...]] = []
+        self.workers[1].reported.usual_places = checksums([("train.py", 7, "main")])
+        monkeypatch.setattr(WatchedWorker, "stack", lambda *_: self.stacks.pop(0) if self.stacks else ())
+        monkeypatch.setattr(watched_worker, "sleep_left_ms", lambda pid: 0)
+
+    def has_alarm_in(self, pause_s: int, *stacks: tuple[str, ...], phase: Phase = "user", device: str = "") -> bool:
+        """Let rank 1 make a pause, in which its device stands still in this state."""
+        page, self.stacks = self.workers[1].progress, list(stacks)
+        for quiet_ms in range(0, 1000 * pause_s, 1000):
+            seen = DeviceObservation(state=device, quiet_ms=quiet_ms, stall_ms=quiet_ms) if device else None
+            page.view = replace(cast(PageView, page.view), phase=phase, device=seen)
+            self.go(1000, 0)
+        has_alarm = self.workers[1].is_overdue
+        self.go(250, 0, 1)
+        return has_alarm
+
+
+@pytest.mark.parametrize(
+    ("pause_s", "stacks", "phase", "device", "has_alarm"),
+    [
+        (58, (USUAL, USUAL), "user", "", False),
+        (62, (USUAL, USUAL), "user", "", True),
+        (62, (USUAL, USUAL), "forward", "", True),
+        (62, (USUAL, USUAL), "checkpoint_io", "", False),
+        (590, (RARE, USUAL), "user", "", False),
+        (590, (USUAL, RARE, USUAL), "user", "", False),
+        (602, (RARE,), "user", "", True),
+        (58, (RARE,), "forward", "works", False),
+        (62, (RARE,), "forward", "works", True),
+        (62, (RARE,), "user", "waits", True),
+    ],
+)
+def test_a_stuck_worker_has_the_short_limit(
+    monkeypatch: pytest.MonkeyPatch,
+    pause_s: int,
+    stacks: tuple[tuple[str, ...], ...],
+    phase: Phase,
+    device: str,
+    has_alarm: bool,
+) -> None:
+    assert Stuck(monkeypatch).has_alarm_in(pause_s, *stacks, phase=phase, device=device) == has_alarm
+
+
+@pytest.mark.parametrize(
+    ("stack", "phase", "device", "is_raised"),
+    [
+        (USUAL, "user", "", True),
+        (RARE, "backward", "works", True),
+        (RARE, "user", "", False),
+        (USUAL, "backward", "", False),
+        (USUAL, "user", "waits", False),
+    ],
+)
+def test_only_usual_work_raises_the_limit_of_a_stuck_worker(
+    monkeypatch: pytest.MonkeyPatch, stack: tuple[str, ...], phase: Phase, device: str, is_raised: bool
+) -> None:
+    scene = Stuck(monkeypatch)
+    assert not scene.has_alarm_in(30, stack, phase=phase, device=device)
+    assert scene.has_alarm_in(200, USUAL, USUAL) != is_raised
