@@ -33,9 +33,10 @@ CASES = {  # device, ranks, steps between two reads of the loss, rare work, the 
 def test_rare_work_is_left_alone_and_a_later_hang_is_found(tmp_path: Path, case: str) -> None:
     device, ranks, log_every, rare, hang = CASES[case]
     env = {"STALLS": f"{rare} {hang}", "PAUSE_S": str(PAUSE_S), "LOG_EVERY": str(log_every)}
-    limits = {"policy": None} if IS_REAL else {"imported": ("tests.e2e.short_minute",)}
+    (policy := tmp_path / "default.yaml").write_text("schema_version: 1\n")
+    settings = {"policy": policy, "imported": () if IS_REAL else ("tests.e2e.short_minute",)}
     program = (PROGRAMS / "scout/stalls.py", device)
-    with kit.running(tmp_path, *program, nnodes="1:1", nproc=ranks, env=env, **limits) as run:
+    with kit.running(tmp_path, *program, nnodes="1:1", nproc=ranks, env=env, **settings) as run:
         (node,) = run.cluster.form("a")
 
         def faults() -> list[dict[str, object]]:
