@@ -7,7 +7,7 @@ is back. If the loss stays high instead, the shape of the episode says why:
 - Any later *turn* shows a cause that has gone on or has ended: the loss rises further, or suddenly falls faster. That
   is a ``spike``, and its cause has lasted until the last turn. So is any episode with a wild update.
 
-A learning rate that rises again, as in a warm restart, explains a higher loss. The level is then learned anew.
+A learning rate that has fallen and rises again, as in a warm restart, explains a higher loss. The level is then learned anew.
 
 PaLM (Chowdhery et al. 2022, section 5.1) went back to before a spike, and left out the batches around it.
 """
@@ -60,7 +60,7 @@ class SpikeJudge:
 
     def add(self, step: int, loss: float, update: float, rate: float) -> HighLoss | None:
         """Judge a step by its finite loss, the size of its update and its learning rate."""
-        if self.rate < rate <= self.top_rate:
+        if self.rate < min(rate, self.top_rate):
             self.calm, self.episode, self.far = [], [], 0.0
         self.rate = rate
         is_wild = update > WILD * self.top_update > 0

@@ -5,6 +5,7 @@ import random
 from pathlib import Path
 
 import pytest
+import torch
 
 from lmres.gemini.files import layout
 from lmres.gemini.protocol.inventory import complete_in_files
@@ -30,7 +31,7 @@ def plans(run) -> list[dict]:
     [
         pytest.param(("--saves", "FOLDER/last.pt"), "", id="ddp"),
         pytest.param(("--fsdp",), "", id="fsdp2"),
-        pytest.param(("--gradient",), "", id="gradient"),
+        pytest.param(("--gradient", "inf"), "", id="gradient"),
         pytest.param((), "mode: quorum\n", id="quorum"),
     ],
 )
@@ -87,7 +88,13 @@ def test_a_batch_that_always_gives_nan_ends_the_run_and_a_job_with_skip_goes_on(
 
 
 @pytest.mark.parametrize(
-    ("variant", "policy"), [pytest.param(("--fsdp",), "", id="fsdp2"), pytest.param((), "mode: quorum\n", id="quorum")]
+    ("variant", "policy"),
+    [
+        pytest.param(("--fsdp",), "", id="fsdp2"),
+        pytest.param((), "mode: quorum\n", id="quorum"),
+        pytest.param(("--gradient", "1e25"), "", id="infinite moment"),
+        pytest.param(("--gradient", "nan", "--rare"), "checkpoint: {interval_steps: 15}\n", id="rare value"),
+    ],
 )
 def test_skip_leaves_out_the_update(tmp_path: Path, variant: tuple[str, ...], policy: str) -> None:
     program = (PROGRAM, *variant, "--nan", "17", "--steps", "30")
@@ -95,6 +102,14 @@ def test_skip_leaves_out_the_update(tmp_path: Path, variant: tuple[str, ...], po
         run.reference = (*program, "--leave-out", "17")
         run.cluster.form("a", "b")
         run.assert_bitwise()
+
+
+def test_nan_that_has_not_reached_the_loss_is_not_saved(tmp_path: Path) -> None:
+    program = (PROGRAM, "--gradient", "nan", "--rare", "--nan", "17", "--saves", "FOLDER/last.pt")
+    with running(tmp_path, *program, policy="checkpoint: {interval_steps: 15}\n", **QUICK) as run:
+        assert [node.wait_exit() for node in run.cluster.form("a", "b")] == [76, 76], run.logs()
+        assert "in step 17 the parameter rare" in plans(run)[-1]["reason"]
+        assert torch.load(run.folder / "last.pt")[0] == 10
 
 
 def test_skipping_is_bounded(tmp_path: Path) -> None:

@@ -84,6 +84,9 @@ class DeepSpeed(Framework):
         is_scaled = any(each.fp16_enabled() for each in engines)
         return Counters(lost="the state lacks DeepSpeed's scale of the loss" if is_scaled else "")
 
+    def loss_scale(self, root: Module) -> float | None:
+        return getattr(root.optimizer, "loss_scale", None) if root.fp16_enabled() else None
+
     def steps_made(self, module: Module) -> int | None:
         with self.fit.tried():
             return int(module.global_steps)
@@ -141,7 +144,7 @@ def _count_steps(engine: Engine, fit: Fit, kind: Any) -> None:
         if is_last is None:
             return step(self, lr_kwargs, *args, **kwargs)
         if is_last:
-            engine.before_step()
+            engine.before_step(counted=optimizer)
         with engine.ours:
             result = step(self, lr_kwargs, *args, **kwargs)
         if is_last:

@@ -76,6 +76,10 @@ class Megatron(Framework):
                 each.num_steps = step * size
         return Counters(lost="the position of Megatron's schedule was computed from the step")
 
+    def loss_scale(self, root: Module) -> torch.Tensor | float | None:
+        scaled = root.config.grad_scale_func if root.config.fp16 else None
+        return None if scaled is None else scaled(1.0)
+
     def scratch(self, module: Module) -> Iterator[torch.Tensor]:
         with self.fit.tried():
             for buffer in [*module.buffers, *module.expert_parallel_buffers]:

@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import itertools
 import math
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -32,10 +33,12 @@ class Readings:
 
     def read_loss(self, tensor: torch.Tensor, then: Callable[[float], None]) -> None:
         """Read a scalar from which a backward begins, without the factor of a gradient scaler."""
-        scales = (getattr(scaler, "_scale", None) for scaler in self._objects.scalers)
         with quiet(), contextlib.suppress(CaptureError):  # a tensor without values, or of an unknown class
             loss = local(tensor, "the loss")
-            scale = next((each for each in scales if each is not None and each.device == loss.device), None)
+            scales = [getattr(scaler, "_scale", None) for scaler in self._objects.scalers]
+            scales = [each for each in scales if each is not None and each.device == loss.device]
+            scales += [framework_of(root).loss_scale(root) for root in self._objects.roots]
+            scale = next((each for each in scales if each is not None), None)
             self._read(loss if scale is None else loss / scale, lambda value: then(scalar(value)))
 
     def read_update(self, then: Callable[[float], None]) -> None:
@@ -58,10 +61,13 @@ class Readings:
         """Release the program's tensors. Any thread may call it."""
         self._sample, self._before = [], []
 
-    def first_not_finite(self) -> str:
-        """Return the name of the first parameter that is not finite, or "". It reads them all, and waits."""
+    def first_not_finite(self, *, states: bool) -> str:
+        """Name the first parameter that is not finite, else with ``states`` the first tensor of an optimizer, else
+        nothing. It reads them all, and waits."""
         with quiet():
-            return next((name for name, _, part in self._parameters() if not is_finite(part)), "")
+            parts = ((f"the parameter {name}", part) for name, _, part in self._parameters())
+            found = itertools.chain(parts, self._states() if states else ())
+            return next((name for name, part in found if not is_finite(part)), "")
 
     def _read(self, tensor: torch.Tensor, then: Callable[[torch.Tensor], None]) -> None:
         self._waiting.append((Arriving(tensor) if tensor.is_cuda else tensor, then))
@@ -80,6 +86,15 @@ class Readings:
         parts = [part for part in parts if part.device == parts[0].device]
         chosen = parts[:: -max(1, len(parts) // TENSORS)][:TENSORS]  # from the end: most rows of an embedding rest
         self._sample = [(part, part.data_ptr(), part.view(-1)[part.numel() // 2 :][:ELEMENTS]) for part in chosen]
+
+    def _states(self) -> Iterator[tuple[str, torch.Tensor]]:
+        """An infinite moment of Adam stays so, and its parameter never moves again."""
+        for name, parameter, _ in self._parameters():
+            states = (optimizer.state.get(parameter) for optimizer in self._objects.optimizers)
+            for key, value in (pair for state in states if isinstance(state, dict) for pair in state.items()):
+                if isinstance(value, torch.Tensor) and value.layout == torch.strided:
+                    with contextlib.suppress(CaptureError):
+                        yield f"the optimizer's {key} for {name}", first_part(value, name)
 
     def _parameters(self) -> Iterator[tuple[str, torch.Tensor, torch.Tensor]]:
         """Yield the name, the tensor and this rank's part: of the models, then of the optimizers' own copies."""

@@ -1,11 +1,10 @@
 """Decide when bad numbers have damaged the training, and hand the worker over to the agents then.
 
 A loss or a sampled parameter that is not finite raises only a *suspicion*. The program may deal with it: skip the
-batch, or load a checkpoint. All parameters are checked if the suspicion lasts, and before the program saves or ends.
-Only one that is still not finite is damage.
+batch, or load a checkpoint. All parameters are checked if the suspicion lasts or the program ends, and before each
+save. Only one that is still not finite is damage. So is an optimizer's state, if a snapshot has shown it finite.
 
-The steps in which an earlier process may have been damaged are repeated *carefully*: all parameters are checked after
-each, which gives the exact step.
+The steps up to a trouble are repeated *carefully*: everything is checked after each, which gives the exact step.
 
 One rank judges the level of the loss (``scout.spikes``), and sends the losses to its agent.
 """
@@ -57,12 +56,13 @@ class NumberWatch:
         """Whether parameters that are not finite end this worker."""
         self.readings = Readings(engine.objects)
         self._engine, self._settings, self._report = engine, settings, report
-        self._careful = range(settings.careful_since + 1, settings.careful_until + 1)
+        self._careful = range(settings.resume_step + 1, settings.careful_until + 1)
         self._suspicion: _Suspicion | None = None
         self._loss: float | None = None  # the sum since the last update
-        self._has_backward = self._has_loss = self._has_bad_loss = self._has_asked = False
+        self._has_backward = self._has_loss = self._has_bad_loss = self._has_asked = self._began_infinite = False
+        self._has_looked = self._has_warned = False
         self._judged_from = 0
-        self._backward = self._updates = 0
+        self._backward = self._updates = self._checked = 0
         self._finite_at = settings.resume_step  # the last step with a snapshot
         self._was_all_finite = settings.resume_step > 0
         self._top_update, self._doubted = 0.0, range(0)
@@ -91,6 +91,10 @@ class NumberWatch:
 
     def at_backward(self, tensors: Sequence[torch.Tensor]) -> None:
         steps, self._has_backward = self._engine.steps, True
+        if self.acts and not self._has_looked:
+            self._has_looked = True
+            if self.readings.first_not_finite(states=True):
+                self._was_all_finite, self._began_infinite = False, bool(self.readings.first_not_finite(states=False))
         for tensor in tensors:
             if isinstance(tensor, torch.Tensor) and tensor.numel() == 1 and tensor.is_floating_point():
                 if not self._has_loss:
@@ -114,36 +118,44 @@ class NumberWatch:
             self._suspicion = _Suspicion(step - 1, self._backward, step, step=step)
             self.check()
 
+    def before_save(self) -> None:
+        """NaN may be outside the sample and not have reached the loss yet, as in a rare row of an embedding."""
+        if self.acts and self._has_looked and self._checked < self._engine.steps:
+            self._checked = self._engine.steps
+            self.readings.poll(waits=True)
+            self._suspect(self._finite_at)
+        self.check()
+
     def check(self, *, waits: bool = True) -> None:
         """End a suspicion: the parameters are finite, or the training is damaged."""
         self.readings.poll(waits=waits)
         suspicion, self._suspicion = self._suspicion, None
-        if suspicion is None or not (name := self.readings.first_not_finite()):
+        if suspicion is None:
             return
-        if not (self._finite_at or self._has_bad_loss or self._careful):
+        if not (name := self.readings.first_not_finite(states=self._was_all_finite)):
+            self._was_all_finite &= not suspicion.is_sure  # the next snapshot tells
+            return
+        if self._began_infinite and not self._has_bad_loss:
             self.acts = False  # the program has had infinite values from its start, and trains with them
             return
         step, named = suspicion.step or self._engine.steps, ranks.with_bad_loss(suspicion.backward)
         cause = f"the loss was not finite on {consensus.ranks(named)}, and " if named else ""
         whose = "" if named else f" on rank {ranks.own()}"
-        detail = (
-            f"{'in' if suspicion.step else 'by'} step {step} {cause}the parameter {name} became NaN or infinite{whose}"
-        )
+        detail = f"{'in' if suspicion.step else 'by'} step {step} {cause}{name} became NaN or infinite{whose}"
         self.found = BadNumbers(Trouble(kind="nonfinite", since=suspicion.since, step=step), detail, named, True)
 
     def accepts(self, step: int, *, finite: bool, all_finite: bool) -> bool:
         """Learn from the snapshot of a step, and return whether the run could go on from it."""
         self.readings.poll()
-        if not finite and self.acts:
+        is_damaged = self.acts and (not finite or (self._was_all_finite and not all_finite))
+        if is_damaged:
             suspicion = self._suspect(self._finite_at)
             if not suspicion.step:
                 suspicion.step, suspicion.is_sure = step, True
         elif finite and self._suspicion is not None and 0 < self._suspicion.step < step:
             self._suspicion = None
-        if finite and self._was_all_finite and not all_finite:  # the optimizer's state
-            self._doubted = range(step, step + DOUBTED_STEPS)
-        self._was_all_finite = all_finite
-        is_good = finite and not (self.acts and step in self._doubted)
+        self._was_all_finite |= all_finite
+        is_good = finite and not is_damaged and not (self.acts and step in self._doubted)
         self._finite_at = step if is_good else self._finite_at
         return is_good
 
@@ -190,6 +202,10 @@ class NumberWatch:
             self._answer(judge, judge.add(step, loss, update, rate))
         elif self._settings.on_spike == "skip" and self._suspicion is not None and self._suspicion.step == step:
             self._answer(judge, judge.blown_up(step))
+        if update > 0 and step in self._engine.skips and step - 1 in self._engine.skips and not self._has_warned:
+            self._has_warned = True
+            detail = f"step {step} is left out, but the program has changed parameters outside an optimizer of torch"
+            self._report.send(BadNumbers(Trouble(kind="spike", since=step - 1, step=step, until=step), detail))
         is_due = len(self._losses) >= MAX_LOSSES or time.monotonic() > self._sent_s + LOSSES_EVERY_S
         if is_due or self.found or (self._suspicion is not None and self._suspicion.step == step):
             self._report.send(Losses(step, tuple(self._losses), min(update, 1e18) if math.isfinite(update) else None))

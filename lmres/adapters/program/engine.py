@@ -20,6 +20,7 @@ import functools
 import os
 import sys
 import threading
+import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from types import FrameType
@@ -202,6 +203,7 @@ class ProgramEngine(ReleasedEngine):
         self.loops = LoopWatch(self._left_loop, lambda: self.learned.update({ROUND_BEGAN: self.steps}))
         self.boundaries = Boundaries()
         self.skips = SkippedSteps(skipped, self.objects)
+        self._counted: weakref.ref[torch.optim.Optimizer] | None = None
         self.checkpointer: Protection | None = None
         self.resumer: ResumeListener | None = None
         self.replica: Replica | None = None
@@ -401,7 +403,7 @@ class ProgramEngine(ReleasedEngine):
             return False
         if optimizer is None and self.phase != "live":  # a framework builds its state
             return False
-        stepped = self.rounds.stepped
+        stepped, optimizer = self.rounds.stepped, optimizer or (self._counted and self._counted())
         is_new = optimizer is None or not stepped or self.objects.optimizers.use(optimizer, self.steps) in stepped
         return self.steps + is_new in self.skips
 
@@ -410,7 +412,10 @@ class ProgramEngine(ReleasedEngine):
         if self.rounds.stepped_by is not None and self.phase == "live" and not self.loops.problem and self.outside():
             self.loops.stop_at_head(self._boundary)
 
-    def before_step(self, optimizer: torch.optim.Optimizer | None = None) -> None:
+    def before_step(
+        self, optimizer: torch.optim.Optimizer | None = None, *, counted: torch.optim.Optimizer | None = None
+    ) -> None:
+        self._counted = weakref.ref(counted) if counted is not None and self.skips else None
         if self.replica is not None and self.phase == "live":
             self.replica.before_change(optimizer)
         if self.checkpointer is not None and not graphs.is_recording():

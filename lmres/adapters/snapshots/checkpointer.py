@@ -86,7 +86,7 @@ class Checkpointer(ReleasedCheckpointer):
         self._objected = self._unsought = ""
         own.on_save = self._after_own_save
         own.before_save.append(self._background.note_save)
-        own.before_save.append(lambda _: self.check_numbers() if engine.phase == "live" and engine.outside() else None)
+        own.before_save.append(self._before_own_save)
 
     @property
     def saved_step(self) -> int:
@@ -242,6 +242,10 @@ class Checkpointer(ReleasedCheckpointer):
         """End this worker if bad numbers have damaged its parameters. The program is about to use them."""
         if self._engine.is_protected:
             self._watch(self.numbers.check)
+
+    def _before_own_save(self, _: bool) -> None:
+        if self._engine.is_protected and self._engine.phase == "live" and self._engine.outside():
+            self._watch(self.numbers.before_save)
 
     def _watch(self, work: Callable[[], None]) -> None:
         self._guarded(work)

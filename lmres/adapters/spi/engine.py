@@ -104,8 +104,10 @@ class Engine(Memory, Protocol):
     def hooks(self) -> SimpleNamespace:
         """Lists of functions. Only those of ``restored`` are called, when the state is in place."""
 
-    def before_step(self, optimizer: torch.optim.Optimizer | None = None) -> None:
-        """Call this before parameters change."""
+    def before_step(
+        self, optimizer: torch.optim.Optimizer | None = None, *, counted: torch.optim.Optimizer | None = None
+    ) -> None:
+        """Call this before parameters change. ``counted``: what ``attempted`` will get after a step in ``ours``."""
 
     def attempted(self, optimizer: torch.optim.Optimizer | None) -> None:
         """Call this after an outermost optimizer step."""

@@ -205,6 +205,10 @@ class Framework(ReleasedFramework):
         overflow has skipped. None if it does not count them."""
         return None
 
+    def loss_scale(self, root: Module) -> torch.Tensor | float | None:
+        """Return the factor of the loss in a backward of this model, if the framework has its own gradient scaler."""
+        return None
+
     def has_finished(self, thing: Any) -> bool:
         """Return whether this object of the program shows that the training is over: at its last step, or by an early
         stop. Then no flag is cleared for the next job."""

@@ -22,9 +22,9 @@ def finds(story, step, node="b", *, since=None, until=None, files="", safe=None)
 
 def test_the_strike_is_taken_back_if_nan_comes_again():
     story = started(checkpointing=True, on_nonfinite="skip")
-    plan = finds(story, 17)
-    assert (plan.recovery_step, plan.charged, [each.node_id for each in plan.strikes]) == (16, (), ["b"])
-    plan = finds(story, 16)  # the careful repeat knows the step better
+    plan = finds(story, 16)
+    assert (plan.recovery_step, plan.charged, [each.node_id for each in plan.strikes]) == (15, (), ["b"])
+    plan = finds(story, 16)
     assert (plan.skipped, plan.strikes, len(plan.troubles)) == (((16, 16),), (), 1)
     assert finds(story, 17, since=16).skipped == ((16, 17),)
     assert story.exits("a", -9, step=30).holds("a", "0@29/4^1").holds("b", "1@29/4^1").commits().skipped == ((16, 17),)
@@ -36,6 +36,26 @@ def test_a_node_that_was_replaced_for_the_data_is_readmitted():
     assert [each.node_id for each in finds(story, 50).quarantined] == ["b"]
     plan = finds(story, 50, "s")
     assert (plan.exit_code, plan.quarantined) == (76, ())
+
+
+def test_nan_at_a_step_that_was_finite_before_points_at_the_node_and_a_spike_does_not_excuse_it():
+    story = started(checkpointing=True, on_nonfinite="skip", on_spike="skip").joins("s")
+    finds(story, 100, safe=98)
+    plan = finds(story, 99, safe=98)
+    assert (plan.skipped, [each.node_id for each in plan.quarantined]) == ((), ["b"])
+    assert [each.node_id for each in finds(story, 5000, None, until=5010, safe=5040).quarantined] == ["b"]
+
+
+def test_nan_at_ever_new_steps_is_bounded_if_nothing_becomes_safe():
+    story = started(checkpointing=True, bad_numbers_limit=2)
+    assert [finds(story, step, None, safe=5).exit_code for step in (2000, 9000, 30_000)] == [None, None, 76]
+
+
+def test_updates_that_the_restored_state_has_are_not_called_left_out():
+    story = started(checkpointing=True, directory="/files", on_spike="skip")
+    finds(story, 102, None, since=99, until=110, files="0@80/1^1 1@80/1^1", safe=150)
+    plan = finds(story, 138, None, since=135, until=140, files="0@120/2^1 1@120/2^1", safe=180)
+    assert (plan.recovery_step, plan.skipped) == (120, ((100, 110), (136, 157)))
 
 
 def test_nan_that_no_rank_is_named_for_gives_no_strike_and_is_bounded():

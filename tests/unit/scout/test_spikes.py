@@ -57,7 +57,7 @@ HEALTHY = {
     "bursts near zero": {"loss": lambda at: 6 * 0.9**at + (0.01 if at % 200 > 100 else 1e-5)},
     "warm restarts": {
         "loss": after(200, lambda at: min(2 + at % 200 / 5, 4 - at % 200 / 100)),
-        "rate": lambda at: 0.1 - at % 200 / 2001 if at > 1 else 0.1,
+        "rate": lambda at: 0.1 - at % 200 / 2001,  # its peak is higher than the first rate
     },
 }
 

@@ -384,7 +384,7 @@ def _judge_numbers(rules: RecoveryRules, newest: Plan, case: Case, trouble: Trou
     """Go back for bad numbers, or end the run (``numbers.py``)."""
     found = numbers.answer(newest, trouble, rules.policy, case.state.step if case.state is not None else 0)
     newest, first, policy = found.before, case.first, rules.policy
-    if found.is_of_data and newest.cause is not None and newest.cause.trouble is not None:
+    if found.is_again and newest.cause is not None and newest.cause.trouble is not None:
         strikes = tuple(each for each in newest.strikes if each.at_run_ms != newest.run_ms)
         newest = replace(vacancies.without_cleared(newest), strikes=strikes)
     if found.ends:
@@ -392,7 +392,7 @@ def _judge_numbers(rules: RecoveryRules, newest: Plan, case: Case, trouble: Trou
         plan = planning.stop_plan(newest, rules.observed.generation_ms, reason, ExitCode.NO_PROGRESS, case)
         return Commit(plan=_keeping(rules, newest, plan, case.state, rules.made(newest, first)), settle="brief")
     lost = frozenset(v.node.node_id for v in case.vacancies if v.hard)
-    node = None if found.is_of_data else blame.charged_node(first, newest, lost)
+    node = blame.charged_node(first, newest, lost) if found.is_new else None
     strikes = blame.next_strikes(newest, first, node, case.streak, case.run_ms, policy)
     vacant = vacancies.merged([*case.vacancies, *(vacancies.struck_out(node, strikes, policy) if node else ())])
     return rules.fill(newest, replace(case, strikes=strikes, vacancies=vacant, remark=found.words))

@@ -29,12 +29,13 @@ SOON = 32
 @dataclass(frozen=True, slots=True)
 class NumbersAnswer:
     """``before``: the newest plan, with the troubles and the skipped steps for the next one. ``words``: what is done.
-    ``is_of_data``: no node is at fault."""
+    ``is_new``: NaN at a new step, for which a node may be at fault. ``is_again``: the last plan's node was not."""
 
     before: Plan
     words: str
     ends: bool = False
-    is_of_data: bool = True
+    is_new: bool = False
+    is_again: bool = False
 
 
 def joined(stretches: Iterable[tuple[int, int]]) -> Stretches:
@@ -56,18 +57,23 @@ def left_out(stretches: Stretches) -> str:
 
 def answer(newest: Plan, trouble: Trouble, policy: Recovery, restored: int) -> NumbersAnswer:
     """Return what follows from a trouble. ``restored``: the step to which the run can go back."""
-    step, last = trouble.step, next(reversed(newest.troubles), None)
-    is_again = last is not None and last.kind == trouble.kind == "nonfinite" and last.since < step <= last.step
-    earlier = (each for each in (newest.troubles[:-1] if is_again else newest.troubles) if each.step > step - WINDOW)
-    plan = replace(newest, troubles=(*earlier, trouble))
+    last = next(reversed(newest.troubles), None)
+    is_again = last is not None and last.kind == trouble.kind == "nonfinite" and last.step == trouble.step
+    earlier = newest.troubles[:-1] if is_again else newest.troubles
+    troubles = (*(each for each in earlier if each.step > restored - WINDOW), trouble)
+    return replace(_answer(replace(newest, troubles=troubles), policy, restored, is_again), is_again=is_again)
+
+
+def _answer(plan: Plan, policy: Recovery, restored: int, is_again: bool) -> NumbersAnswer:
+    trouble, step = plan.troubles[-1], plan.troubles[-1].step
     if len(plan.troubles) > policy.bad_numbers_limit:
-        words = f"bad numbers have come {len(plan.troubles)} times within {WINDOW} steps (recovery.bad_numbers_limit)"
+        words = f"bad numbers have come {len(plan.troubles)} times in {WINDOW} safe steps (recovery.bad_numbers_limit)"
         return NumbersAnswer(plan, words, ends=True)
     if trouble.kind == "spike":
         return _spike(plan, trouble, restored)
     skips = policy.on_nonfinite == "skip"
     if not is_again and not (skips and any(until == step - 1 for _, until in plan.skipped)):
-        return NumbersAnswer(plan, "the steps are repeated, to tell bad hardware from bad data", is_of_data=False)
+        return NumbersAnswer(plan, "the steps are repeated, to tell bad hardware from bad data", is_new=True)
     if any(first <= step <= until for first, until in plan.skipped):
         return NumbersAnswer(plan, "it comes although the optimizers leave out this step", ends=True)
     words = "it has come again at this step" if is_again else "it follows a step that is left out"
@@ -84,7 +90,8 @@ def _spike(plan: Plan, trouble: Trouble, restored: int) -> NumbersAnswer:
     until = max(trouble.until, first + SHORTEST - 1)
     for before, end in plan.skipped:
         if before <= until and first <= end + SOON and end > before:
-            first, until = min(before, first), max(until, 2 * end - before + 1)
+            first = min(before, first) if restored <= end else first  # else the state has the updates in between
+            until = max(until, first + 2 * (end - before) + 1)
     if until - first >= LONGEST:
         return NumbersAnswer(plan, f"it comes back, and more than {LONGEST} updates would be left out", ends=True)
     return _skipping(plan, first, until)

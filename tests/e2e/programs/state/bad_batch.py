@@ -15,7 +15,8 @@ parser = argparse.ArgumentParser()
 parser.add_argument("--steps", type=int, default=60)
 parser.add_argument("--nan", type=int, nargs="*", default=[], help="the steps with such a batch")
 parser.add_argument("--once", type=Path, help="a folder for marks: each of them is bad only the first time")
-parser.add_argument("--gradient", action="store_true", help="the loss is finite, and one gradient is not")
+parser.add_argument("--gradient", type=float, help="the loss is finite, and one gradient has this value")
+parser.add_argument("--rare", action="store_true", help="that gradient is of a value that is used ten steps later")
 parser.add_argument("--leave-out", type=int, nargs="*", default=[], help="the steps in which it makes no update")
 parser.add_argument("--mends", choices=["skip", "reload", "scaler"], help="how it deals with them by itself")
 parser.add_argument("--saves", type=Path, help="a checkpoint that it writes every 10 steps, and continues from")
@@ -37,6 +38,8 @@ dist.init_process_group("gloo")
 rank = dist.get_rank()
 torch.manual_seed(1)
 model = net()
+if args.rare:
+    model.rare = torch.nn.Parameter(torch.zeros(1000))
 if args.fsdp:
     from torch.distributed.device_mesh import init_device_mesh
     from torch.distributed.fsdp import fully_shard
@@ -60,11 +63,14 @@ for step in range(start + 1, args.steps + 1):
         x[0, 0] = float("nan")
     buffers = [each.clone() for each in model.buffers()]
     loss = F.cross_entropy(parallel(x), y)
+    if args.rare:
+        loss = loss + model.rare[step % 10] ** 2
     optimizer.zero_grad()
     scaler.scale(loss).backward()
     if args.gradient and step in args.nan:
-        model[0].weight.grad[0, 0] += float("inf") if bad else 0.0
-        dist.all_reduce(model[0].weight.grad.mul_(1 / dist.get_world_size()))
+        gradient = model.rare.grad if args.rare else model[0].weight.grad[0]
+        gradient[step % 10 * args.rare] += args.gradient if bad else 0.0
+        dist.all_reduce(gradient.mul_(1 / dist.get_world_size()))
     is_finite = args.mends != "skip" or all(each.grad.isfinite().all() for each in model.parameters())
     if step not in args.leave_out and is_finite:
         scaler.step(optimizer)
