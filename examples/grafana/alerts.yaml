@@ -49,6 +49,21 @@ groups:
           summary: 'run {{ $labels.run_id }} trains, but its newest steps can not be restored'
           description: 'A failure now costs all steps since then. The agents log the reason (protection_off).'
 
+      - alert: LmresTrainsOnBadNumbers
+        # A shift of the loss, as after a change of the data, wakes no one.
+        expr: max by (run_id, trouble) (increase(lmres_bad_numbers_total{reaction="report", trouble!="shift"}[1h])) > 0
+        labels: {severity: page}
+        annotations:
+          summary: 'run {{ $labels.run_id }} has met bad numbers ({{ $labels.trouble }}) and trains on'
+          description: 'lmres top shows the loss. To go back and leave out updates: lmres rollback STEP --skip N'
+
+      - alert: LmresWentBackForBadNumbers
+        expr: max by (run_id, trouble) (increase(lmres_bad_numbers_total{reaction="recover"}[1h])) > 0
+        labels: {severity: ticket}
+        annotations:
+          summary: 'run {{ $labels.run_id }} has gone back because of bad numbers ({{ $labels.trouble }})'
+          description: 'lmres incidents names the step and the ranks, lmres status the steps that are left out.'
+
       - alert: LmresNoStandby
         expr: |
           sum by (run_id) (lmres_role{role="standby"}) == 0

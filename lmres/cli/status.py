@@ -17,12 +17,13 @@ from lmres.gemini.protocol.pace import Reason, replay_interval
 from lmres.observer.client import Observer, RunAddress
 from lmres.observer.history import StepHistory, lost_text
 from lmres.observer.last_resume import LastResume
+from lmres.observer.losses import LossHistory
 from lmres.observer.run import OVER, Unreadable
 from lmres.observer.status import NodeStatus, ReplicaStatus, RunStatus
 from lmres.policy.messages import listed
 from lmres.rendezvous.protocol.plan import some_names
 from lmres.rendezvous.protocol.records import VaultSummary
-from lmres.system.words import counted, first_few
+from lmres.system.words import counted, first_few, steps_text
 
 HELP = "show the state of a run and of each node"
 MAX_LISTED = 10
@@ -93,6 +94,10 @@ def _summary(value: RunStatus, width: int) -> list[str]:
         lines.append(f"world size  {value.world_size or '-'} ({shape}; {limit})")
     if value.step is not None:
         lines.append(f"step        {value.step}")
+    if value.losses is not None:
+        lines += wrap(loss_text(value.losses), width=width, indent="loss        ", hanging=" " * 12)
+    if plan is not None and plan.skipped:
+        lines += wrap(steps_text(plan.skipped), width=width, indent="left out    ", hanging=" " * 12)
     if value.state in OVER:
         lines.append(f"restorable  {value.restorable_step or 'no step'} (in files)")
     if value.lag is not None:
@@ -144,6 +149,12 @@ def resume_text(tried: LastResume) -> str:
     reason = f": {tried.reason}" if tried.reason else ""
     proof = f"; proved by {tried.proved_by}" if tried.proved_by else "; not proved yet" * (tried.level == "exact")
     return f"{tried.level} at the last try (generation {tried.generation}{took}{lost}){reason}{proof}"
+
+
+def loss_text(losses: LossHistory) -> str:
+    _, step, loss = losses.points[-1]
+    update = "" if losses.update is None else f", size of the update {losses.update:g}"
+    return f"{'not finite' if loss is None else f'{loss:g}'} at step {step}{update}"
 
 
 def lag_text(lag: MeasuredLag) -> str:

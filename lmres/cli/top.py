@@ -12,7 +12,8 @@ import termios
 import textwrap
 import time
 import tty
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import pairwise
 
 import msgspec
 
@@ -26,7 +27,9 @@ from lmres.observer.following import LiveRun
 from lmres.observer.history import StepHistory
 from lmres.observer.incidents import Incident
 from lmres.observer.live import LiveView
+from lmres.observer.losses import LossHistory
 from lmres.observer.status import NodeStatus, RunStatus
+from lmres.system.words import steps_text
 
 HELP = "show a live view of a run in the terminal; q ends it"
 REFRESH_S = 1.0
@@ -42,6 +45,9 @@ SILENT_S = 3.0
 LEAVE_KEYS = (b"q", b"Q", b"\x1b", b"\x04", b"")
 """q, Escape, Ctrl-D, and a terminal that is gone. Ctrl-C is a signal."""
 GLUE = "\xa0"
+BARS, ASCII_BARS = "▁▂▃▄▅▆▇█", "_.,-~*'^"
+SIGNS = {"repeated": "r", "rolled_back": "<", "reported": "?", "left_out": "x", "stopped": "#"}
+"""What was done with steps. In a column with several, the last one shows."""
 STYLES = {"ok": "bold green", "warning": "bold yellow", "stopped": "bold", "failed": "bold red"}
 
 
@@ -58,6 +64,7 @@ def render(view: LiveView, incidents: Sequence[Incident], width: int, height: in
     facts = ["", *_number_lines(view, width)]
     facts += wrap(f"mode {words.mode_text(status)}", width=width) if status.replicas else []
     facts += [cut(f"resume {words.resume_text(status.way_back)}", width), ""]
+    facts += _loss_lines(status.losses, width) if status.losses is not None else []
     newest = _incident_lines(incidents, status.history, width)
     warnings = (wrap(cut(text, 3 * width), width=width, indent="! ", hanging="  ") for text in status.warnings)
     room = height - len(lines) - len(facts) - len(newest) - 2
@@ -77,9 +84,37 @@ def _number_lines(view: LiveView, width: int) -> list[str]:
         "waits for captures and replays": None if share is None else f"{share:.1%}",
         "standbys": view.status.standbys,
     }
-    # Non-breaking spaces keep a name and its value on one line.
-    text = "   ".join(f"{name} {dashed(value)}".replace(" ", GLUE) for name, value in found.items())
-    return [line.replace(GLUE, " ") for line in textwrap.wrap(text, width)]
+    return _side_by_side((f"{name} {dashed(value)}" for name, value in found.items()), width)
+
+
+def _side_by_side(texts: Iterable[str], width: int) -> list[str]:
+    glued = "   ".join(text.replace(" ", GLUE) for text in texts)  # non-breaking spaces keep each text on one line
+    return [line.replace(GLUE, " ") for line in textwrap.wrap(glued, width)]
+
+
+def _loss_lines(losses: LossHistory, width: int) -> list[str]:
+    """Draw the highest loss of the steps in each column, and below it what was done with them."""
+    (start, end), (low, high) = losses.steps, losses.scale
+    count, bars = min(words.CHART_COLUMNS, width), BARS if sys.stdout.encoding == "utf-8" else ASCII_BARS
+
+    def column(step: int) -> int:
+        return max(0, min(step, end) - start) * (count - 1) // max(1, end - start)
+
+    finite = [(column(step), min(max(loss, low), high)) for _, step, loss in losses.points if loss is not None]
+    between = [(at, a + (b - a) * (at - i) / (j - i)) for (i, a), (j, b) in pairwise(finite) for at in range(i + 1, j)]
+    cells = {
+        at: bars[round((loss - low) / (high - low or 1) * (len(bars) - 1))] for at, loss in sorted(finite + between)
+    }
+    cells |= {column(step): "!" for _, step, loss in losses.points if loss is None}
+    signs: dict[int, str] = {}
+    legend = []
+    for action, sign in SIGNS.items():
+        if found := [(mark.first, mark.last) for mark in losses.marks if mark.action == action]:
+            signs |= {at: sign for first, last in found for at in range(column(first), column(last) + 1)}
+            legend.append(cut(f"{sign} {action.replace('_', ' ')}: {steps_text(found)}", width))
+    title = f"loss {words.loss_text(losses)}; from step {start}, scale {low:.3g} to {high:.3g}"
+    rows = ("".join(row.get(at, " ") for at in range(count)).rstrip() for row in (cells, signs))
+    return [cut(title, width), *filter(None, rows), *_side_by_side(legend, width), ""]
 
 
 def _node_lines(status: RunStatus, width: int, room: int) -> list[tuple[str, str]]:

@@ -14,6 +14,13 @@ const RESULTS = {
 };
 const SIGNS = {ok: "●", warning: "▲", stopped: "■", failed: "✕"};
 const MAX_COSTS = 6; // below the chart; the newest
+const DONE = { // with steps, after bad numbers
+  repeated: "repeated",
+  rolled_back: "rolled back",
+  left_out: "left out",
+  reported: "only reported",
+  stopped: "ended the run",
+};
 const SVG = ["svg", "polyline"];
 const TICKS_S = [1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 10800, 21600, 43200];
 const DAY_S = 86400;
@@ -237,8 +244,8 @@ function plan(incident) {
 // -- the chart --------------------------------------------------------------------------------------------------------
 
 // The first of 1, 2, 5, 10, 20 and so on that is at least so large.
-function round(least) {
-  const power = 10 ** Math.floor(Math.log10(Math.max(least, 1)));
+function round(least, smallest = 1) {
+  const power = 10 ** Math.floor(Math.log10(Math.max(least, smallest)));
   return power * [1, 2, 5, 10].find((factor) => factor * power >= least);
 }
 
@@ -257,6 +264,12 @@ function timeTicks(start, end, pixels) {
   return multiples(size, start - zone, end - zone).map((local) => [local + zone, text(local + zone)]);
 }
 
+// The points are shares of the width and the height.
+function line(points) {
+  const texts = points.map(([x, y]) => `${(x * 1000).toFixed(1)},${(1000 - y * 1000).toFixed(1)}`);
+  return h("svg", {viewBox: "0 0 1000 1000", preserveAspectRatio: "none"}, h("polyline", {points: texts.join(" ")}));
+}
+
 function chart({points, interruptions, removed}) {
   const steps = points.map(([, step]) => step);
   const [least, most] = [Math.min(...steps), Math.max(...steps)];
@@ -267,7 +280,6 @@ function chart({points, interruptions, removed}) {
   const x = (time) => Math.max(0, (time - start) / (end - start));
   const y = (step) => (step - low) / (high - low);
   const pixels = Math.max(200, byId("main").clientWidth - 120);
-  const line = points.map(([time, step]) => `${(x(time) * 1000).toFixed(1)},${(1000 - y(step) * 1000).toFixed(1)}`);
   let free = Infinity; // an incident's name is left out where that of a newer one is
   const bands = [...interruptions].reverse().map((each) => {
     const hasRoom = (free - x(each.time)) * pixels > 14 + 8 * each.name.length;
@@ -288,12 +300,53 @@ function chart({points, interruptions, removed}) {
           timeTicks(start, end, pixels).filter(([time]) => (1 - x(time)) * pixels > 20)
             .map(([time, text]) => placed(h("span.tick", null, text), {left: x(time)})),
           bands,
-          h("svg", {viewBox: "0 0 1000 1000", preserveAspectRatio: "none"}, h("polyline", {points: line.join(" ")})))),
+          line(points.map(([time, step]) => [x(time), y(step)])))),
       shown.length > 0 && h("ul.costs", null,
         earlier > 0 && h("li.quiet", null, `${earlier} earlier${removed ? `, ${removed} of them not marked` : ""}`),
         shown.map((each) => h("li", null, tag(each.name, ".bad"), h("span", null,
           `${clock(each.time, end)} `, h("strong", null, words(each.kind)), ": ",
           h("span.cost", null, each.cost)))))));
+}
+
+const short = (value) => (known(value) ? String(Number(value.toPrecision(4))) : "not finite");
+
+function lossChart({points, abandoned, marks, steps: [start, end], scale: [least, most]}) {
+  if (start === end) return null;
+  const span = Math.max(most - least, Math.abs(most) / 100) || 1;
+  const size = round(span / 4, 1e-300);
+  const [low, high] = [Math.floor(least / size) * size, least + span * 1.05];
+  const x = (step) => Math.max(0, (step - start) / (end - start));
+  const y = (loss) => (known(loss) ? Math.max(0, Math.min(1, (loss - low) / (high - low))) : 1);
+  const pixels = Math.max(200, byId("main").clientWidth - 120);
+  const levels = multiples(size, low, high);
+  const dot = (kind, [, step, loss]) => placed(
+    h(`i.dot${kind}${known(loss) ? "" : ".gap"}`, {title: `step ${number(step)}: ${short(loss)}`}),
+    {left: x(step), bottom: y(loss)});
+  const text = ({first, last, action}) => [h("strong", null, DONE[action]),
+    first === last ? `: step ${number(first)}` : `: steps ${number(first)} to ${number(last)}`];
+  const key = (kind, ...about) => h("li", null, h(`i.${kind}`, {"aria-hidden": "true"}), h("span", null, about));
+  const gaps = [...points, ...abandoned].some(([, , loss]) => !known(loss));
+  const told = ([, step, loss]) => `${short(loss)} at step ${number(step)}`;
+  const about = `From ${told(points[0])} to ${told(points.at(-1))}`;
+  return h("section", {"aria-labelledby": "loss"}, h("h2", {id: "loss"}, "Loss over the steps"),
+    h("div.chart", null,
+      h("div.frame", {role: "img", "aria-label": about},
+        h("span.widest", null, levels.map(short).sort((a, b) => b.length - a.length)[0]),
+        h("div.plot", null,
+          levels.map((loss) => placed(h("div.level", null, h("span", null, short(loss))), {bottom: y(loss)})),
+          multiples(round(((end - start) * 80) / pixels), start, end).filter((step) => (1 - x(step)) * pixels > 20)
+            .map((step) => placed(h("span.tick", null, number(step)), {left: x(step)})),
+          marks.map((each) => placed(h(`div.mark.${each.action}`, {title: h("p", null, text(each)).textContent}),
+            {left: x(each.first), width: x(each.last) - x(each.first)})),
+          line(points.filter(([, , loss]) => known(loss)).map(([, step, loss]) => [x(step), y(loss)])),
+          points.filter(([, , loss]) => y(loss) === 1).map((point) => dot("", point)),
+          abandoned.map((point) => dot(".abandoned", point)))),
+      h("ul.costs", null,
+        marks.length > MAX_COSTS && h("li.quiet", null, `${marks.length - MAX_COSTS} earlier`),
+        marks.slice(-MAX_COSTS).map((each) => key(`mark.${each.action}`, text(each))),
+        abandoned.length > 0 && key("dot.abandoned", "abandoned when the run went back"),
+        gaps && key("dot.gap", "no finite loss"),
+        points.some(([, , loss]) => known(loss) && y(loss) === 1) && key("dot", "above the scale"))));
 }
 
 // -- the run ----------------------------------------------------------------------------------------------------------
@@ -322,6 +375,8 @@ function runParts(view, incidents, trouble) {
       !view.ended && run.stop_requested && h("p.warning", null, `Stop requested: ${run.stop_requested}`)),
     facts([
       ["Step", number(run.step), h("small", null, speed)],
+      run.losses && ["Loss", short(run.losses.points.at(-1)[2]),
+        h("small", null, known(run.losses.update) && `update ${short(run.losses.update)}`)],
       ["Restorable step", number(view.restorable_step), h("small", null, behind(view.restorable_step))],
       ["Verified step", number(view.verified_step), h("small", null, behind(view.verified_step))],
       ["Training waits", percent(run.waiting_share), h("small", null, "for captures and replays")],
@@ -334,6 +389,7 @@ function runParts(view, incidents, trouble) {
     ].filter(Boolean)),
     known(back.reason) && h("p.quiet", null, `The last try of the resume was not exact: ${back.reason}`),
     chart(run.history),
+    run.losses && lossChart(run.losses),
     replicaTable(run.replicas),
     nodeTable(view),
     incidentList(incidents),

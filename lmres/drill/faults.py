@@ -49,4 +49,5 @@ KINDS: Final = {
     "flip_bit": FaultKind("a bit flips in a parameter", "silent_corruption", inside=True),
     "flip_moment": FaultKind("a bit flips in a moment of the optimizer", "silent_corruption", inside=True),
     "wrong_layer": FaultKind("a layer of one rank computes wrongly", "silent_corruption", inside=True),
+    "nan": FaultKind("the loss of one rank is NaN, once", "bad_numbers", inside=True),
 }

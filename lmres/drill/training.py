@@ -117,7 +117,8 @@ def main() -> None:
     while not ends:
         sampler.set_epoch(epoch)
         for inputs, labels in loader:
-            nn.functional.cross_entropy(model(inputs), labels).backward()
+            loss = nn.functional.cross_entropy(model(inputs), labels)
+            (loss * torch.nan if goes_wrong("nan") else loss).backward()
             optimizer.step()
             optimizer.zero_grad()
             schedule.step()

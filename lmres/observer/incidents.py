@@ -327,7 +327,8 @@ def _pending(view: View, own: View) -> Incident | None:
     """Return the incident of a group that has no plan yet, or None. A lost replica may never get one."""
     decisions, generation = next_decisions(view), own.generation
     decision, is_lost = decisions.get(own.group), own.group is not None and replica_state(view, own) == "lost"
-    is_open = isinstance(decision, Wait) and (decision.for_standby or bool(own.evidence(generation)))
+    needs_plan = any(e.reaction != "report" for e in own.evidence(generation))
+    is_open = isinstance(decision, Wait) and (decision.for_standby or needs_plan)
     if not is_lost and (not generation or view.is_over or not (is_open or isinstance(decision, Commit))):
         return None
     cause = decision.plan.cause if isinstance(decision, Commit) else None

@@ -62,6 +62,9 @@ METRICS = (
     Metric("lmres_training_seconds_total", "Time that new and repeated steps took.", {"steps": STEPS}),
     Metric("lmres_active_seconds_total", "Time in which this node held a slot."),
     Metric("lmres_goodput_ratio", "Share of the time with a slot that new steps took, since the agent began."),
+    Metric("lmres_loss", "Loss of the newest step, on one node of the run; missing if it is not finite."),
+    Metric("lmres_update_size", "How far that step has moved a sample of the parameters (root of the mean square)."),
+    Metric("lmres_skipped_steps", "Steps whose updates are left out, in this job and in earlier ones."),
     # failures
     Metric(
         "lmres_faults_total",
@@ -77,6 +80,11 @@ METRICS = (
         "lmres_recovery_seconds_total",
         "Time that recoveries took on this node.",
         {"failure_class": CLASSES, "phase": PHASES},
+    ),
+    Metric(
+        "lmres_bad_numbers_total",
+        "Bad numbers that were found in the run. recover: a plan follows; report: training goes on.",
+        {"trouble": ("nonfinite", "spike", "shift"), "reaction": ("recover", "report")},
     ),
     Metric("lmres_steps_lost_total", "Steps that the recoveries of this node have lost."),
     Metric(
@@ -190,6 +198,8 @@ class Figures:
                 self._steps.resume(event["generation"], event["step"])
             case "fault_detected":
                 self._count("lmres_faults_total", failure_class, event["verdict"])
+                if "trouble" in event:
+                    self._count("lmres_bad_numbers_total", event["trouble"], event["reaction"])
             case "plan_committed" if event.get("rehearsal") or event.get("rollback") or event.get("newcomers"):
                 self._requested.add(event["to_generation"])
             case "plan_committed" if event["action"] in ACTIONS:
@@ -223,6 +233,8 @@ class Figures:
             self._kept = _kept(lease.keeping, lease.step) if lease.keeping is not None else {}
         levels = [fact.level for fact in inputs.facts if isinstance(fact, Recovered) and fact.level]
         is_exposed = any(isinstance(fact, Unprotected) and fact.reason for fact in inputs.facts)
+        points = lease.losses.points if lease.losses is not None and has_slot else ()
+        curve = lease.losses if points and points[-1].generation == inputs.workers_generation else None
         self._gauges = {
             "lmres_recovery_level": _chosen(levels[-1], LEVELS) if levels else {},
             "lmres_role": _chosen(outcome.standing, ROLES),
@@ -233,6 +245,9 @@ class Figures:
                 lmres_waiting_for_node=outcome.alert,
                 lmres_unprotected=is_exposed if has_slot else None,
                 lmres_step=lease.step if has_slot else None,
+                lmres_loss=curve.points[-1].loss if curve is not None else None,
+                lmres_update_size=curve.update if curve is not None else None,
+                lmres_skipped_steps=sum(last - first + 1 for first, last in plan.skipped) if plan is not None else None,
             ),
             **self._kept,
             **(_of_replica(plan, inputs) if plan is not None else {}),

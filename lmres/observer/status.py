@@ -15,6 +15,7 @@ from lmres.link.messages import Participation
 from lmres.observer import run
 from lmres.observer.history import StepHistory, history_of
 from lmres.observer.last_resume import LastResume, last_resume, worst_resume
+from lmres.observer.losses import LossHistory, losses_of
 from lmres.observer.progress import current_state, current_step, last_step, unwritten, without_steps
 from lmres.observer.run import OVER, ReplicaState, RoleName, RunSnapshot, RunState, State, Unreadable
 from lmres.policy.schema import AUTO, Policy
@@ -174,6 +175,7 @@ class RunStatus:
     waiting_share: float | None = None
     history: StepHistory = field(default_factory=StepHistory)
     restorable_step: int | None = None
+    losses: LossHistory | None = None
 
 
 def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunStatus:
@@ -210,7 +212,8 @@ def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunS
     newest = max(told.values(), key=lambda each: each.step, default=Participation())
     batches, missed = newest.counts(step or 0) if newest.replicas > 1 else (0, 0)
     vaults = [n.state for n in active if n.state is not None]
-    reported = (e for own in groups for e in own.evidence(own.generation) if e.reaction != "recover")
+    evidence = (e for own in groups for e in own.evidence(own.generation) if e.reaction != "recover")
+    reported = {e.cause.trouble or e: e for e in evidence}.values()  # every node may find the same bad numbers
     status = RunStatus(
         state=state.name,
         reason=state.reason,
@@ -244,6 +247,7 @@ def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunS
         waiting_share=max((waiting_share(v.overhead) for v in vaults if v.overhead), default=None),
         history=history_of(snapshot, step),
         restorable_step=restorable,
+        losses=losses_of(snapshot),
     )
     # Every view takes its colour and its warnings from here.
     if state.name == "stopped":

@@ -52,6 +52,8 @@ _FAULT = {
     " `output` and `exception` (`type`, `message`, `last_lines`). After a hang or a desync there is one for each"
     " worker, with its progress and stack",
     "detail": "one line for people",
+    "trouble": "only for `bad_numbers`: `nonfinite`, `spike` or `shift`",
+    "reaction": "only for `bad_numbers`: `recover` if a plan follows, `report` if training goes on",
 }
 _PLAN = {
     "plan_id": "the name of the plan",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 
 def counted(number: float, one: str, several: str = "") -> str:
@@ -15,3 +15,9 @@ def first_few(things: Iterable[object], most: int = 8) -> str:
     texts = list(map(str, things))
     shown = ", ".join(texts[:most]) or "none"
     return f"{shown} and {len(texts) - most} more" if len(texts) > most else shown
+
+
+def steps_text(stretches: Iterable[Sequence[int]]) -> str:
+    """Return "step 7" or "steps 7, 20-29" for pairs of a first and a last step."""
+    texts = [str(first) if first == last else f"{first}-{last}" for first, last in stretches]
+    return f"step {texts[0]}" if len(texts) == 1 and texts[0].isdigit() else f"steps {first_few(texts)}"

@@ -17,6 +17,7 @@ tests:
       - {series: 'lmres_restarts_left{run_id="well", node_id="a"}', values: '3x150'}
       - {series: 'lmres_recoveries_total{run_id="well", node_id="a", failure_class="hang"}', values: '0x100 1x50'}
       - {series: 'lmres_faults_total{run_id="well", node_id="a", failure_class="hang"}', values: '0x100 1x50'}
+      - {series: 'lmres_bad_numbers_total{run_id="well", node_id="a", trouble="shift", reaction="report"}', values: '0x120 1x30'}
 
       # After an hour it loses a node and has no standby. Later it can not reach the store.
       - {series: 'lmres_role{run_id="waits", node_id="a", role="active"}', values: '1x150'}
@@ -37,6 +38,8 @@ tests:
       - {series: 'lmres_recoveries_total{run_id="fails", node_id="a", failure_class="hang"}', values: '0+0.1x150'}
       - {series: 'lmres_recoveries_total{run_id="fails", node_id="a", failure_class="drain"}', values: '0+0.1x150'}
       - {series: 'lmres_faults_total{run_id="fails", node_id="a", failure_class="silent_corruption"}', values: '0x120 1x30'}
+      - {series: 'lmres_bad_numbers_total{run_id="fails", node_id="a", trouble="spike", reaction="report"}', values: '0x120 1x30'}
+      - {series: 'lmres_bad_numbers_total{run_id="fails", node_id="a", trouble="nonfinite", reaction="recover"}', values: '0x120 1x30'}
     promql_expr_test:
       - expr: count by (run_id, alertname, severity) (ALERTS{alertstate="firing"})
         eval_time: 145m
@@ -50,4 +53,6 @@ tests:
           - {labels: '{run_id="fails", alertname="LmresStateNotKept", severity="page"}', value: 1}
           - {labels: '{run_id="fails", alertname="LmresNodeQuarantined", severity="ticket"}', value: 1}
           - {labels: '{run_id="fails", alertname="LmresSilentCorruption", severity="ticket"}', value: 1}
+          - {labels: '{run_id="fails", alertname="LmresTrainsOnBadNumbers", severity="page"}', value: 1}
+          - {labels: '{run_id="fails", alertname="LmresWentBackForBadNumbers", severity="ticket"}', value: 1}
           - {labels: '{run_id="fails", alertname="LmresNoRestartsLeft", severity="ticket"}', value: 1}

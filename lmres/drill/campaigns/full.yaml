@@ -33,3 +33,4 @@ faults:
   - {what: kill_guardian}
   - {what: kill_standby}
   - {what: [kill_worker, kill_node]}
+  - {what: nan}

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from lmres.observer.events import EventFields
 from lmres.policy.schema import Policy
 from lmres.scout.failures import traits_of
-from lmres.system.words import counted
+from lmres.system.words import counted, steps_text
 
 EVENTS = frozenset({"fault_detected", "plan_committed", "protection_armed", "protection_off", "run_finished"})
 FAULT_HELD_S = 30.0
@@ -55,6 +55,7 @@ class MessageRules:
     _explained: dict[tuple[str, int | None], int] = field(default_factory=dict)
     """For the token and each replica, the newest generation whose faults need no message of their own."""
     _armed: set[str] = field(default_factory=set)
+    _skipped: set[tuple[int, int]] = field(default_factory=set)
     _has_standby: bool = False
     _is_over: bool = False
 
@@ -117,6 +118,9 @@ class MessageRules:
         if kind == "store_lost" and not event["suspects"]:
             title = "store_lost, the agents that cannot reach the store end with exit code 75"
             self._end((), title, f"{self.node_id}: {event['detail']}", event)
+        elif event.get("reaction") == "report":  # bad numbers; no plan will follow
+            key: tuple[object, ...] = (token, event["trouble"], event["evidence"][0]["step"])
+            self._ready.append(Message(key, f"{kind}, only reported, training goes on", event["detail"], event))
         elif generation > self._explained.get((token, replica), -1):
             suspects = event["suspects"] if traits_of(kind).fault_of == "node" else []
             nodes = sorted({suspect["node_id"] for suspect in suspects})
@@ -133,12 +137,18 @@ class MessageRules:
             self._ready.append(
                 Message((token, "plan", event["generation"]), "the group grows again", event["reason"], event)
             )
+        before, self._skipped = self._skipped, {(first, last) for first, last in event.get("skipped", ())}
         if kind == "none" or action not in _ACTIONS:  # the end has a message of its own
             return
         replica = parts[0].get("replica") if len(parts) == 1 else None
         is_shared = replica is not None and kind == "user_exception"  # it strikes all replicas at one step
         key = (kind, action, event["starts"], event["steps_made"]) if is_shared else ("plan", event["generation"])
-        self._ready.append(Message((token, *key), _title(kind, replica, _ACTIONS[action]), event["reason"], event))
+        outcome = _ACTIONS[action]
+        if kind == "bad_numbers":
+            new = sorted(self._skipped - before)
+            then = f"leaves out {steps_text(new)}" if new else "repeats the steps"
+            outcome = f"the run goes back to step {event['recovery_step']} and {then}"
+        self._ready.append(Message((token, *key), _title(kind, replica, outcome), event["reason"], event))
 
     def _end(self, key: tuple[object, ...], title: str, detail: str, event: EventFields) -> None:
         self._ready.append(Message(key, title, detail, event))

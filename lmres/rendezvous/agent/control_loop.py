@@ -26,7 +26,7 @@ from typing import Any
 from lmres.errors import LmresError, StoreError, StoreLost
 from lmres.gemini.protocol.inventory import Key
 from lmres.link.environment import CHECKPOINT_VARIABLE, WATCH_VARIABLE
-from lmres.link.messages import LinkMessage
+from lmres.link.messages import LinkMessage, Losses
 from lmres.policy.schema import Policy
 from lmres.rendezvous import torch_agent
 from lmres.rendezvous.agent.connect import StoreConnection, new_incarnation
@@ -46,6 +46,7 @@ from lmres.rendezvous.options import AgentOptions
 from lmres.rendezvous.protocol import rounds
 from lmres.rendezvous.protocol.agent import Agent
 from lmres.rendezvous.protocol.leases import extended
+from lmres.rendezvous.protocol.losses import LossCurve, with_losses
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner import signals
 from lmres.rendezvous.protocol.planner.preemption import LAST_TO_END_MS, WRITE_SHARE
@@ -128,6 +129,7 @@ class ControlLoop:
         self._port = MasterPort(options.ports)
         self._restarts_left: int | None = None
         self._trail: tuple[Point, ...] = ()
+        self._losses: LossCurve | None = None  # the thread of the monitor replaces it
         self._changed = threading.Condition()
         self.outcome: Outcome | None = None
         """That of the last round. The control thread writes it."""
@@ -149,6 +151,8 @@ class ControlLoop:
     def _on_worker_note(self, worker: WorkerProcess, message: LinkMessage) -> None:
         self._readiness.worker_note(message, is_wrapped=self.workers.is_wrapped)
         self._reporter.worker_note(worker, message)
+        if isinstance(message, Losses):
+            self._losses = with_losses(self._losses, worker.place.generation, message)
 
     def _on_vault_event(self, kind: str, fields: Mapping[str, Any]) -> None:
         """Handle an event of the vault, in the vault's thread."""
@@ -312,6 +316,7 @@ class ControlLoop:
                 round_trips_us=detectors.round_trips.measured_us or None,
                 clock_s=clock_s,
                 trail=self._trail,
+                losses=self._losses,
                 participation=self._reporter.recoveries.participation,
                 facts=workers.shown_facts or None,
                 worker_pids=tuple(worker.pid for worker in workers.current) or None,

@@ -26,6 +26,7 @@ def fault_note(
     *,
     attributed: bool = True,
     seen: Iterable[HangReport] = (),
+    reaction: str = "recover",
 ) -> EventNote:
     """Return a ``fault_detected`` event. A broken connection alone names no suspect.
 
@@ -45,6 +46,7 @@ def fault_note(
             "verdict": "inconclusive" if weight == "secondary" or not attributed else "attributed",
             "evidence": [{"reporter": s.node_id, **to_plain(w)} for s in seen for w in s.workers] or [evidence],
             "detail": cause.headline(),
+            **({"trouble": cause.trouble.kind, "reaction": reaction} if cause.trouble is not None else {}),
         },
     )
 
@@ -213,7 +215,9 @@ class EventDeriver:
                 continue
             key = f"evidence {generation} {e.reporter} {e.cause.pid} {e.cause.node_id} {e.at_ms}"
             attributed = e.attributed and (timeout is None or e.reaction != "recover")
-            self._once(view, key, fault_note(e.cause, e.weight, e.reporter, generation, attributed=attributed))
+            note = fault_note(e.cause, e.weight, e.reporter, generation, attributed=attributed, reaction=e.reaction)
+            trouble = e.cause.trouble  # every node may find the same
+            self._once(view, f"{trouble.kind} {generation} {trouble.step}" if trouble else key, note)
         if plan is not None and not is_early:
             self._read_hang_reports(view, plan, timeout)
 

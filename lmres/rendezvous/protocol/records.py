@@ -25,6 +25,7 @@ from typing_extensions import dataclass_transform
 from lmres.gemini.protocol.inventory import Holdings
 from lmres.gemini.protocol.pace import IntervalChoice
 from lmres.link.messages import Participation
+from lmres.rendezvous.protocol.losses import LossCurve
 from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan
 from lmres.scout.hangs.report import HangReport, RankPace
 from lmres.scout.health.pairs import PairCheck
@@ -458,6 +459,7 @@ class Lease:
     facts: dict[str, str] | None = None
     """What the workers report for ``lmres status`` (``lmres.link.messages.WorkerFact``)."""
     worker_pids: tuple[int, ...] | None = None
+    losses: LossCurve | None = None
 
 
 @stored("reg/gone/{node_id}")
