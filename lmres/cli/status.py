@@ -15,9 +15,8 @@ from lmres.gemini.protocol.budget import NO_MEMORY_FOR
 from lmres.gemini.protocol.lag import MeasuredLag
 from lmres.gemini.protocol.pace import Reason, replay_interval
 from lmres.observer.client import Observer, RunAddress
-from lmres.observer.history import StepHistory, lost_text
+from lmres.observer.history import LossHistory, StepHistory, lost_text
 from lmres.observer.last_resume import LastResume
-from lmres.observer.losses import LossHistory
 from lmres.observer.run import OVER, Unreadable
 from lmres.observer.status import NodeStatus, ReplicaStatus, RunStatus
 from lmres.policy.messages import listed

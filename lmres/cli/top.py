@@ -24,10 +24,9 @@ from lmres.cli.run_selection import select_run
 from lmres.cli.text import clock_text, cut, dashed, table, wrap
 from lmres.errors import ConfigError
 from lmres.observer.following import LiveRun
-from lmres.observer.history import StepHistory
+from lmres.observer.history import LossHistory, StepHistory
 from lmres.observer.incidents import Incident
 from lmres.observer.live import LiveView
-from lmres.observer.losses import LossHistory
 from lmres.observer.status import NodeStatus, RunStatus
 from lmres.system.words import steps_text
 

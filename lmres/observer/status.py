@@ -13,9 +13,8 @@ from lmres.gemini.protocol.lag import MeasuredLag
 from lmres.gemini.protocol.pace import waiting_share
 from lmres.link.messages import Participation
 from lmres.observer import run
-from lmres.observer.history import StepHistory, history_of
+from lmres.observer.history import LossHistory, StepHistory, history_of, losses_of
 from lmres.observer.last_resume import LastResume, last_resume, worst_resume
-from lmres.observer.losses import LossHistory, losses_of
 from lmres.observer.progress import current_state, current_step, last_step, unwritten, without_steps
 from lmres.observer.run import OVER, ReplicaState, RoleName, RunSnapshot, RunState, State, Unreadable
 from lmres.policy.schema import AUTO, Policy

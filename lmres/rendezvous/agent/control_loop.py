@@ -45,13 +45,12 @@ from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.options import AgentOptions
 from lmres.rendezvous.protocol import rounds
 from lmres.rendezvous.protocol.agent import Agent
-from lmres.rendezvous.protocol.leases import extended
-from lmres.rendezvous.protocol.losses import LossCurve, with_losses
+from lmres.rendezvous.protocol.leases import extended, with_losses
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner import signals
 from lmres.rendezvous.protocol.planner.preemption import LAST_TO_END_MS, WRITE_SHARE
 from lmres.rendezvous.protocol.planner.resume import Checkpointing, doubts_of
-from lmres.rendezvous.protocol.records import Delivery, Evidence, Lease, Point
+from lmres.rendezvous.protocol.records import Delivery, Evidence, Lease, LossCurve, Point
 from lmres.rendezvous.protocol.rounds import End, Freeze, Inputs, Outcome
 from lmres.rendezvous.protocol.vault_orders import VaultPlan, vault_plan_of
 from lmres.rendezvous.torch_agent import WorkerSpec

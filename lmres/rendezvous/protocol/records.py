@@ -25,7 +25,6 @@ from typing_extensions import dataclass_transform
 from lmres.gemini.protocol.inventory import Holdings
 from lmres.gemini.protocol.pace import IntervalChoice
 from lmres.link.messages import Participation
-from lmres.rendezvous.protocol.losses import LossCurve
 from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan
 from lmres.scout.hangs.report import HangReport, RankPace
 from lmres.scout.health.pairs import PairCheck
@@ -434,6 +433,24 @@ class VaultSummary:
     lag_steps: int | None = None
     replayed_share: float | None = None
     certified_step: int | None = None
+
+
+class LossPoint(NamedTuple):
+    """The loss of one step, not a mean, so that a curve can be cut at any step. None: not finite, or absent."""
+
+    generation: int
+    step: int
+    loss: float | None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LossCurve:
+    """``points``: of the steps that count, in order. ``abandoned``: the newest ones from which the run has gone back.
+    ``update``: the size of the newest update (``Losses.update``)."""
+
+    points: tuple[LossPoint, ...] = ()
+    abandoned: tuple[LossPoint, ...] = ()
+    update: float | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

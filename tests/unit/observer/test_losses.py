@@ -8,16 +8,16 @@ import pytest
 
 from lmres.cli import top
 from lmres.link.messages import Losses, Trouble
+from lmres.observer.history import LossMark
 from lmres.observer.live import live_view
-from lmres.observer.losses import LossMark
 from lmres.observer.metrics import Figures
 from lmres.observer.webhook.messages import MessageRules
 from lmres.policy.schema import Policy
 from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.events import EventDeriver
-from lmres.rendezvous.protocol.losses import LossCurve, LossPoint, with_losses
+from lmres.rendezvous.protocol.leases import with_losses
 from lmres.rendezvous.protocol.plan import Cause
-from lmres.rendezvous.protocol.records import Lease
+from lmres.rendezvous.protocol.records import Lease, LossCurve, LossPoint
 from lmres.rendezvous.protocol.rounds import Inputs, Outcome
 from tests.samples import plan_of
 from tests.unit.observer.kit import Run, event
