@@ -102,8 +102,21 @@ def drain_with_the_keyboard(page: Any, url: str) -> None:
     assert page.execute_script("return document.documentElement.scrollWidth") <= phone["width"]
 
 
+def see_a_nan(page: Any, trigger: Path) -> None:
+    """Cause one NaN. The chart of the loss has it as abandoned, within the steps that were repeated."""
+    wait_until("a safe step of the new workers", lambda: "no step" not in page.find_element("tag name", "header").text)
+    trigger.touch()
+    parts = (".plot .mark.repeated", ".plot .dot.gap.abandoned")
+    boxes = "return [...arguments].map(each => document.querySelector(each)?.getBoundingClientRect().toJSON())"
+    wait_until("the NaN and the repeat in the chart", lambda: all(page.execute_script(boxes, *parts)))
+    mark, dot = page.execute_script(boxes, *parts)
+    assert mark["left"] < dot["right"] and dot["left"] < mark["right"]
+    assert page.execute_script("return document.documentElement.scrollWidth <= innerWidth")
+
+
 def test_an_operator_watches_a_run(tmp_path: Path) -> None:
-    with cluster(tmp_path, env={"STEPS": "100000"}) as c, browser(tmp_path / "browser") as page:
+    env = {"STEPS": "100000", "NAN_FILE": str(tmp_path / "nan")}
+    with cluster(tmp_path, env=env) as c, browser(tmp_path / "browser") as page:
         nodes = c.form("a", "b", "c")
         nodes[0].wait_step(3)
         os.kill(nodes[1].worker_pids(1)[0], signal.SIGKILL)
@@ -119,9 +132,11 @@ def test_an_operator_watches_a_run(tmp_path: Path) -> None:
                 wait_until("the second view", lambda: "no standby" in (tmp_path / "second").read_text())
                 second.send_signal(signal.SIGINT)  # as Ctrl-C does
                 assert second.wait(30) == 0
+            see_a_nan(page, tmp_path / "nan")
+            wait_until("the repeated steps in top", lambda: b"r repeated: step" in shown.read_bytes())
             with Observer(RunAddress(c.endpoint, c.run_id)) as observer:
                 history = observer.status().history
-                assert [each.kind for each in history.interruptions] == ["process_crash", "drain"]
+                assert [each.kind for each in history.interruptions] == ["process_crash", "drain", "bad_numbers"]
                 (started, none), (_, first), *_ = history.points
                 assert none == 0 < first and started < history.interruptions[0].time
                 assert observer.read_leases()["a"].lease.trail

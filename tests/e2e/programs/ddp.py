@@ -51,6 +51,9 @@ def main() -> None:
         if fault("EXIT", step):
             os._exit(7)
         loss = model(torch.ones(4, 8) * (1 + step % 5)).square().mean()  # stays finite, however long it runs
+        if rank == 0 and os.path.exists(os.environ.get("NAN_FILE", "")):
+            os.remove(os.environ["NAN_FILE"])
+            loss = loss * torch.nan
         loss.backward()
         optimizer.step()
         optimizer.zero_grad()
