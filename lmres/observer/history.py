@@ -193,10 +193,12 @@ def _marks(view: View) -> Iterator[LossMark]:
         if (trouble := e.cause.trouble) is not None and e.reaction == "report":
             yield LossMark(trouble.step, trouble.step, "reported")
     for plan in view.plans_after(0):
-        trouble, before = plan.cause.trouble if plan.cause else None, view.get(Plan, plan.generation - 1) or plan
         yield from (LossMark(first, last, "left_out") for first, last in plan.skipped)
+        trouble, first = plan.cause.trouble if plan.cause is not None else None, plan.recovery_step + 1
         if trouble and plan.action == "stop":
             yield LossMark(trouble.step, trouble.step, "stopped")
-        elif trouble or plan.rollback:
-            first, is_repeat = plan.recovery_step + 1, not plan.rollback and plan.skipped == before.skipped
+        elif plan.rollback or (trouble and first <= trouble.step):
+            is_repeat = trouble and not any(start <= trouble.step <= end for start, end in plan.skipped)
             yield LossMark(first, max(first, plan.steps_made), "repeated" if is_repeat else "rolled_back")
+        elif trouble and not plan.parts:  # no older state was kept. Of replicas, only the last to fail goes back
+            yield LossMark(trouble.step, trouble.step, "reported")

@@ -74,6 +74,7 @@ _PLAN = {
     "rehearsal": "whether the plan is a rehearsal",
     "rollback": "whether the operator has asked for a rollback; `action` is then `restart`",
     "skipped": "the first and the last step of each stretch whose updates are left out",
+    "trouble_step": "after `bad_numbers`, the step at which they began",
     "charged": "the nodes that spend one of their `--max-restarts`",
     "newcomers": "the nodes by which the group grows; `action` is then `restart`",
     "dismissed": "the nodes whose agents must end, each with the reason",

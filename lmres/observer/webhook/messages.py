@@ -146,8 +146,9 @@ class MessageRules:
         outcome = _ACTIONS[action]
         if kind == "bad_numbers":
             new = sorted(self._skipped - before)
-            then = f"leaves out {steps_text(new)}" if new else "repeats the steps"
-            outcome = f"the run goes back to step {event['recovery_step']} and {then}"
+            outcome = f"the run goes back and leaves out {steps_text(new)}" if new else "the steps are repeated"
+            if replica is not None:  # they spread to all replicas, and each gets a plan
+                key, replica = (kind, event["trouble_step"], *sorted(self._skipped)), None
         self._ready.append(Message((token, *key), _title(kind, replica, outcome), event["reason"], event))
 
     def _end(self, key: tuple[object, ...], title: str, detail: str, event: EventFields) -> None:

@@ -93,6 +93,7 @@ def plan_note(plan: Plan) -> EventNote:
             "newcomers": list(plan.newcomers),
             "rollback": bool(plan.rollback),
             "skipped": [list(stretch) for stretch in plan.skipped],
+            "trouble_step": plan.cause.trouble.step if plan.cause and plan.cause.trouble else None,
             "trust": plan.trust,
             "charged": list(plan.charged),
             "dismissed": plan.dismissed,

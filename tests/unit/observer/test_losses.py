@@ -141,9 +141,19 @@ def test_what_several_nodes_find_counts_once():
     counts = {labels: count for labels, count in figures.values(0)["lmres_bad_numbers_total"].items() if count}
     assert counts == {("nonfinite", "recover"): 2, ("spike", "report"): 2}
     repeat, skip, *reported = messages = rules.take(0)
-    assert "step 95 and repeats" in repeat.title and "step 95 and leaves out step 100" in skip.title
+    assert "repeated" in repeat.title and "leaves out step 100" in skip.title
     assert [each.detail for each in reported] == ["spike at 200", "spike at 250"]
     assert len({each.key for each in messages}) == 4 and rules.take(1e9) == []
+
+
+def test_replicas_that_go_back_one_after_the_other_are_one_message():
+    rules = MessageRules(policy=Policy(mode="quorum"), run_id="demo", node_id="a")
+    for number, (replica, skipped) in enumerate([(0, []), (1, []), (1, [[35, 35]]), (0, [[35, 35]])], 2):
+        about = {"failure_class": "bad_numbers", "action": "restart", "reason": "why", "trouble_step": 35}
+        own = {"replica": replica, "from_generation": number - 1, "skipped": skipped}
+        rules.add_event(event("plan_committed", number, 0.0, **about, **own), "token")
+    repeat, same, skip, again = rules.take(0)
+    assert repeat.key == same.key != skip.key == again.key and "leaves out step 35" in skip.title
 
 
 def test_only_the_node_whose_workers_send_losses_has_the_gauges():
