@@ -152,7 +152,7 @@ def resume_text(tried: LastResume) -> str:
 
 def loss_text(losses: LossHistory) -> str:
     _, step, loss = losses.points[-1]
-    update = "" if losses.update is None else f", size of the update {losses.update:g}"
+    update = "" if losses.update is None else f", update size {losses.update:g}"
     return f"{'not finite' if loss is None else f'{loss:g}'} at step {step}{update}"
 
 

@@ -111,7 +111,7 @@ def _loss_lines(losses: LossHistory, width: int) -> list[str]:
         if found := [(mark.first, mark.last) for mark in losses.marks if mark.action == action]:
             signs |= {at: sign for first, last in found for at in range(column(first), column(last) + 1)}
             legend.append(cut(f"{sign} {action.replace('_', ' ')}: {steps_text(found)}", width))
-    title = f"loss {words.loss_text(losses)}; from step {start}, scale {low:.3g} to {high:.3g}"
+    title = f"loss {words.loss_text(losses)}; {low:.3g} to {high:.3g} since step {start}"
     rows = ("".join(row.get(at, " ") for at in range(count)).rstrip() for row in (cells, signs))
     return [cut(title, width), *filter(None, rows), *_side_by_side(legend, width), ""]
 
