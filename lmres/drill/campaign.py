@@ -120,6 +120,11 @@ class Campaign(Section):
         if "wrong_layer" in self.kinds and self.policy.checkpoint.interval_steps == AUTO:
             why = "found auto, with which a busy host computes layers again only after minutes"
             yield "policy.checkpoint.interval_steps", f"{why}; allowed with wrong_layer: a number, such as 4"
+        if "nan" in self.kinds and self.policy.recovery.on_nonfinite == "report":
+            yield (
+                "policy.recovery.on_nonfinite",
+                "found report, which trains on with NaN; allowed with nan: retry, skip",
+            )
         if self.policy.mode != "quorum":
             return
         quorum, active = self.policy.quorum, self.cluster.active

@@ -74,8 +74,7 @@ def policy_of(campaign: Campaign, folder: Path) -> Policy:
 
 def rules_of(campaign: Campaign) -> Rules:
     ranks, detection = campaign.cluster.active * campaign.cluster.workers, campaign.policy.detection
-    reactions: dict[str, str] = {"bad_numbers": campaign.policy.recovery.on_nonfinite}
-    reactions |= {"straggler": detection.straggler.action, "silent_corruption": detection.corruption.action}
+    reactions = {"straggler": detection.straggler.action, "silent_corruption": detection.corruption.action}
     if ranks < LEAST_VOTERS:  # it is not known which of the two is slow
         reactions["straggler"] = "report"
     hang_s = detection.hang_timeout_s

@@ -145,7 +145,7 @@ def _burst(
     plans = [e for e in window if e["event"] == "plan_committed" and e["action"] != "stop"]
     needed = {rules.replica(fault) for fault in faults if rules.restarts(fault)}
     started = {e.get("replica") for e in starts}
-    needed |= started if any(fault.kind == "nan" and rules.restarts(fault) for fault in faults) else set()  # it spreads
+    needed |= started if any(fault.kind == "nan" for fault in faults) else set()  # it reaches all replicas
 
     def has_recovered(replica: int | None) -> bool:
         own = [e for e in starts if e.get("replica") == replica]

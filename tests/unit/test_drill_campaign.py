@@ -76,6 +76,7 @@ def test_the_page_lists_every_fault() -> None:
             "faults: [{what: flip_bit}]\nprogram: [a.py]",
             "line 3: program: only the built-in program can cause flip_bit",
         ),
+        ("faults: [{what: nan}]\npolicy: {recovery: {on_nonfinite: report}}", "on_nonfinite: found report"),
         ("faults: [{what: stop_worker}]", "policy.detection.hang_timeout_s: found auto"),
         ("faults: [{what: kill_node}]\npolicy: {heartbeat: {interval: 1}}", "line 3: policy.heartbeat.interval: unkn"),
         ("faults: [{what: kill_standby}]\ncluster: {standbys: 0}", "line 3: cluster: kill_standby needs standbys"),

@@ -197,6 +197,11 @@ def test_a_healthy_replica_must_not_restart() -> None:
     assert mentions(problem, "replica 0", "restarted")
 
 
+def test_a_nan_restarts_all_replicas() -> None:
+    events = [{**CRASH, "failure_class": "bad_numbers"}, *comeback(101, 2, 190, 0), *comeback(101.1, 3, 190, 1)]
+    assert one(replace(KILLED, kind="nan"), events, steps(1, 1, 120), REPLICAS).problems == ()
+
+
 def test_each_replica_that_was_hit_must_come_back() -> None:
     both = [KILLED, replace(planted("stop_agent", 100.1, "a", None), slot=0)]
     first, second = [*BEGIN, CRASH, *comeback(101, 2, 202, replica=1)], comeback(105, 3, 210, replica=0)
