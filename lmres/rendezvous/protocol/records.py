@@ -437,6 +437,24 @@ class VaultSummary:
     certified_step: int | None = None
 
 
+class LossPoint(NamedTuple):
+    """The loss of one step, not a mean, so that a curve can be cut at any step. None: not finite, or absent."""
+
+    generation: int
+    step: int
+    loss: float | None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LossCurve:
+    """``points``: of the steps that count, in order. ``abandoned``: the newest ones from which the run has gone back.
+    ``update``: the size of the newest update (``Losses.update``)."""
+
+    points: tuple[LossPoint, ...] = ()
+    abandoned: tuple[LossPoint, ...] = ()
+    update: float | None = None
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Lease:
     """A counter that an agent increases with each heartbeat, and data that may be slightly old.
@@ -460,6 +478,7 @@ class Lease:
     facts: dict[str, str] | None = None
     """What the workers report for ``lmres status`` (``lmres.link.messages.WorkerFact``)."""
     worker_pids: tuple[int, ...] | None = None
+    losses: LossCurve | None = None
 
 
 @stored("reg/gone/{node_id}")
