@@ -22,9 +22,10 @@ from lmres.observer.events import choose_run, incidents_of_events
 from lmres.observer.history import lost_text
 from lmres.observer.incidents import PENDING, Incident, Observation, incidents_of_run, removed_incidents
 from lmres.observer.run import Unreadable, unreadable
-from lmres.policy.messages import listed, shown
+from lmres.policy.messages import shown
 from lmres.rendezvous.phases import PHASES, START_PARTS
 from lmres.system.stacks import innermost
+from lmres.system.words import first_few
 
 HELP = "list the recoveries of a run, and show evidence, plan and phases of one"
 LAST = "last"
@@ -154,7 +155,7 @@ def _plan_lines(incident: Incident, width: int) -> list[str]:
     if incident.exit_code is not None:
         lines.append(f"    the agents exit with code {incident.exit_code}")
     if incident.replica is not None and incident.moves and incident.starts_workers:
-        nodes = listed([move.after for move in incident.moves])
+        nodes = first_few([move.after for move in incident.moves], 20)
         healed = "" if incident.healed_from is None else f", and got the state from replica {incident.healed_from}"
         lines += wrap(f"replica {incident.replica} was started again on {nodes}{healed}", width=width, indent="    ")
     if incident.action != "stop":
@@ -162,13 +163,13 @@ def _plan_lines(incident: Incident, width: int) -> list[str]:
             changed = move.before is not None and move.before != move.after
             text = f"{move.before or 'empty'} -> {move.after or 'empty'}" if changed else move.after or "empty"
             lines += wrap(f"slot {move.slot}: {text}", width=width, indent="    ")
-        lines += wrap(f"standby: {listed(incident.standby)}", width=width, indent="    ")
+        lines += wrap(f"standby: {first_few(incident.standby, 20)}", width=width, indent="    ")
     how = "drained" if incident.failure_class == "drain" else "quarantined"
     removed = [(f"{how} {each.node_id}", each.reason) for each in incident.quarantined]
     for what, reason in (*removed, *((f"dismissed {node_id}", why) for node_id, why in incident.dismissed.items())):
         lines += item(what if reason in incident.reason else f"{what}: {reason}", width, 4)
     if incident.charged:
-        lines += wrap(f"spends one of its --max-restarts: {listed(incident.charged)}", width=width, indent="    ")
+        lines += wrap(f"spends one of its --max-restarts: {first_few(incident.charged)}", width=width, indent="    ")
     return lines
 
 

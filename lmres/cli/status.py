@@ -19,7 +19,6 @@ from lmres.observer.history import LossHistory, StepHistory, lost_text
 from lmres.observer.last_resume import LastResume
 from lmres.observer.run import OVER, Unreadable
 from lmres.observer.status import NodeStatus, ReplicaStatus, RunStatus
-from lmres.policy.messages import listed
 from lmres.rendezvous.protocol.plan import some_names
 from lmres.rendezvous.protocol.records import VaultSummary
 from lmres.system.words import counted, first_few, steps_text
@@ -219,7 +218,7 @@ def _state_lines(nodes: Sequence[NodeStatus], width: int, *, is_recovering: bool
         state = max(states.values(), key=lambda state: state.state_bytes + state.copies_bytes)
         sizes = f"{size_text(state.state_bytes)} of state and {size_text(state.copies_bytes)} of copies"
         text = f"{NO_MEMORY_FOR[lacks]}: {state.shortage}" if lacks else f"everything fits: {state.buffers} x ({sizes})"
-        lines += item(f"{listed(list(states))}: {text}", width, 2)
+        lines += item(f"{first_few(states, 20)}: {text}", width, 2)
     return lines
 
 

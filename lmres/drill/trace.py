@@ -20,8 +20,8 @@ from pathlib import Path
 from lmres.drill.outages import TracedFault
 from lmres.errors import ConfigError
 from lmres.policy.load import read_text
-from lmres.policy.messages import listed, shown
-from lmres.system.words import counted
+from lmres.policy.messages import shown
+from lmres.system.words import counted, first_few
 
 SHIPPED = Path(__file__).parent / "data" / "fault_trace.csv"
 COLUMNS = ("node", "start_days", "end_days", "level", "kind", "description")
@@ -83,7 +83,7 @@ def _table(lines: list[str]) -> tuple[int, str]:
     index, separator, cells = max(tried, key=lambda each: len(set(_USED) & set(_names(each[2]))))
     names = _names(cells)
     if wrong := [name for name in _USED if names.count(name) != 1]:
-        found = f"found the columns {listed(list(map(shown, cells)))}; expected: {','.join(COLUMNS)}"
+        found = f"found the columns {first_few(map(shown, cells), 20)}; expected: {','.join(COLUMNS)}"
         raise _BadLine(index + 1, f"{found}; missing or given twice: {', '.join(wrong)}")
     return index, separator
 

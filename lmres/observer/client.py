@@ -26,7 +26,7 @@ from lmres.errors import (
 from lmres.observer.live import Heartbeats
 from lmres.observer.run import LeaseEntry, RunSnapshot
 from lmres.observer.status import INTERVALS, LeaseAge, RunStatus, heartbeat_interval_s, status_of
-from lmres.policy.messages import listed, shown
+from lmres.policy.messages import shown
 from lmres.rendezvous.options import encode_run_id, parse_store
 from lmres.rendezvous.protocol.codec import decode, encode
 from lmres.rendezvous.protocol.records import Keys, Lease, Removed, RunConfig
@@ -35,6 +35,7 @@ from lmres.rendezvous.protocol.view import View
 from lmres.store.address import StoreAddress
 from lmres.store.api import ROOT, Compare, Get, Put, Range, Store, StoreEntry, Txn, TxnResult
 from lmres.store.open import open_store
+from lmres.system.words import first_few
 
 TIMEOUT_MS = 5_000
 MAX_TRIES = 8
@@ -113,7 +114,7 @@ class Observer:
                 (entries,) = self._transact(Txn(success=(Range(prefix=f"{ROOT}/"),))).reads
                 others = {entry.key[len(ROOT) + 1 :].partition("/")[0] for entry in entries}
             where = f"the store at {shown(self.run.endpoint)} (--rdzv-id)"
-            there = f"; runs there: {listed(sorted(map(unquote, others)))}" if others else ""
+            there = f"; runs there: {first_few(sorted(map(unquote, others)), 20)}" if others else ""
             raise NoSuchRun(f"no run {shown(self.run.run_id)} in {where}{there}")
         empty = RunSnapshot(view=View(keys=self.keys), leases={}, store_host=self.run.store_host)
         return self._with_changes(empty, result)

@@ -13,7 +13,7 @@ from typing import Literal
 from lmres.errors import ConfigError, ExitCode, LmresError
 from lmres.observer.client import NoSuchRun, Observer
 from lmres.observer.run import Role, all_members, next_decisions, node_role, reason_of, run_policy, run_state
-from lmres.policy.messages import listed, nearest_name, shown
+from lmres.policy.messages import nearest_name, shown
 from lmres.rendezvous.protocol.groups import group_of, group_view, group_views, is_complete
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner.decisions import Commit, Wait
@@ -21,7 +21,7 @@ from lmres.rendezvous.protocol.planner.replicas import was_asked
 from lmres.rendezvous.protocol.planner.vacancies import assign, missing
 from lmres.rendezvous.protocol.records import Finished, Hold, Member, StopRequest
 from lmres.rendezvous.protocol.view import View
-from lmres.system.words import counted
+from lmres.system.words import counted, first_few
 
 Kind = Literal["drain", "readmit"]
 
@@ -100,7 +100,7 @@ def _member(view: View, node_id: str) -> Member:
     if member is None:
         known = [m.node_id for m in all_members(view)]
         near = nearest_name(node_id, known)
-        there = "" if near.startswith("valid here") else f" valid here: {listed(known)}"
+        there = "" if near.startswith("valid here") else f" valid here: {first_few(known, 20)}"
         raise ConfigError(f"no node {shown(node_id)} in this run; {near}{there}")
     return member
 
@@ -206,5 +206,5 @@ def wait_for_end(observer: Observer, timeout_s: float) -> float:
         if not left:
             return waited
         if waited >= timeout_s:
-            raise NotEnded(f"the run has not ended within {timeout_s:g} s; agents still running: {listed(left)}")
+            raise NotEnded(f"the run has not ended within {timeout_s:g} s; agents still running: {first_few(left, 20)}")
         time.sleep(min(0.25, timeout_s - waited))

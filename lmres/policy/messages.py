@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import difflib
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 
 from lmres.policy.values import JsonSchema, unit_of
 
@@ -54,9 +54,3 @@ def allowed(schema: JsonSchema, name: str = "") -> str:
     unit = unit_of(name, schema)
     also = "" if unit is None else " (or a share such as 1%)" if unit == "%" else " (or a time such as 30s, 2m, 1h)"
     return f"a {'whole number' if schema['type'] == 'integer' else 'number'} {low}, {high}{also}"
-
-
-def listed(names: Sequence[str], most: int = 20) -> str:
-    """Join names for a sentence, at most ``most`` of them. Returns "none" if there are none."""
-    more = f" and {len(names) - most} more" if len(names) > most else ""
-    return ", ".join(names[:most]) + more or "none"

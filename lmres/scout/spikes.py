@@ -7,7 +7,7 @@ is back. If the loss stays high instead, the shape of the episode says why:
 - Any later *turn* shows a cause that has gone on or has ended: the loss rises further, or suddenly falls faster. That
   is a ``spike``, and its cause has lasted until the last turn. So is any episode with a wild update.
 
-A learning rate that has fallen and rises again, as in a warm restart, explains a higher loss. The level is then learned anew.
+A learning rate that has fallen and rises again, as in a warm restart, explains a higher loss: the level is unknown.
 
 PaLM (Chowdhery et al. 2022, section 5.1) went back to before a spike, and left out the batches around it.
 """

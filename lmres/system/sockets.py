@@ -180,7 +180,10 @@ def in_thread(call: Callable[[], _T]) -> Future[_T]:
         except BaseException as error:
             answer.set_exception(error)
 
-    threading.Thread(target=run, name="lmres-network", daemon=True).start()
+    try:
+        threading.Thread(target=run, name="lmres-network", daemon=True).start()
+    except RuntimeError:  # the interpreter ends
+        run()
     return answer
 
 

@@ -408,7 +408,9 @@ def _attach(job: dict[str, Any], rank: int) -> Any:
         returned=note("returned"),
         proved=note("proved"),
         nonfinite=note("nonfinite"),
-        send=lambda message: note("numbers")(message.detail) if hasattr(message, "trouble") else None,
+        send=lambda message: (
+            note("numbers")(message.detail) if hasattr(message, "trouble") else note("losses")(*message.losses)
+        ),
         end_for=lambda found: note("off")(found.detail),
         off=note("off"),
         armed=note("armed"),

@@ -105,11 +105,11 @@ def test_skip_leaves_out_the_update(tmp_path: Path, variant: tuple[str, ...], po
 
 
 def test_nan_that_has_not_reached_the_loss_is_not_saved(tmp_path: Path) -> None:
-    program = (PROGRAM, "--gradient", "nan", "--rare", "--nan", "17", "--saves", "FOLDER/last.pt")
+    program = (PROGRAM, "--gradient", "nan", "--rare", "--nan", "17", "--saves", str(tmp_path / "last.pt"))
     with running(tmp_path, *program, policy="checkpoint: {interval_steps: 15}\n", **QUICK) as run:
         assert [node.wait_exit() for node in run.cluster.form("a", "b")] == [76, 76], run.logs()
         assert "in step 17 the parameter rare" in plans(run)[-1]["reason"]
-        assert torch.load(run.folder / "last.pt")[0] == 10
+        assert torch.load(tmp_path / "last.pt")[0] == 10
 
 
 def test_skipping_is_bounded(tmp_path: Path) -> None:

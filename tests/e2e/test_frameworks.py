@@ -186,6 +186,12 @@ def test_a_chain_of_trainers_that_stop_themselves_by_the_clock_ends_like_one_job
     chain(nursery, tmp_path, shape.split()[0], saves="saves" in shape, env=TORCHRUN)
 
 
+@pytest.mark.parametrize("words", ["with_deepspeed.py . --precision=fp16", "with_megatron.py --half=fp16"])
+def test_the_loss_is_read_without_the_scale_of_a_framework(nursery: Nursery, tmp_path: Path, words: str) -> None:
+    (_, first, *_), *_ = Trial(nursery, tmp_path, *words.split(), env=TORCHRUN).recorded().noted("losses")
+    assert 0.1 < first < 20
+
+
 def test_one_nan_in_a_trainer_is_undone(nursery: Nursery, tmp_path: Path) -> None:
     """The Trainer is about to save when it is found."""
     program = ("with_transformers.py", "FOLDER", "--subclass", "--no-workers")

@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 
 import torch
 
+from lmres.adapters.capture.copy import CopyResult
 from lmres.adapters.numbers.readings import Readings
 from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.proof import ranks
@@ -144,18 +145,21 @@ class NumberWatch:
         detail = f"{'in' if suspicion.step else 'by'} step {step} {cause}{name} became NaN or infinite{whose}"
         self.found = BadNumbers(Trouble(kind="nonfinite", since=suspicion.since, step=step), detail, named, True)
 
-    def accepts(self, step: int, *, finite: bool, all_finite: bool) -> bool:
+    def is_finite(self, copied: CopyResult) -> bool:
+        """Return whether the parameters of a snapshot are finite, and the optimizers' state if it has ever been."""
+        self._was_all_finite |= copied.all_finite
+        return copied.all_finite if self.acts and self._was_all_finite else copied.finite
+
+    def accepts(self, step: int, *, finite: bool) -> bool:
         """Learn from the snapshot of a step, and return whether the run could go on from it."""
         self.readings.poll()
-        is_damaged = self.acts and (not finite or (self._was_all_finite and not all_finite))
-        if is_damaged:
+        if not finite and self.acts:
             suspicion = self._suspect(self._finite_at)
             if not suspicion.step:
                 suspicion.step, suspicion.is_sure = step, True
         elif finite and self._suspicion is not None and 0 < self._suspicion.step < step:
             self._suspicion = None
-        self._was_all_finite |= all_finite
-        is_good = finite and not is_damaged and not (self.acts and step in self._doubted)
+        is_good = finite and not (self.acts and step in self._doubted)
         self._finite_at = step if is_good else self._finite_at
         return is_good
 

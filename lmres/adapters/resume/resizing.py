@@ -29,10 +29,9 @@ from lmres.adapters.variables.walk import Walk
 from lmres.errors import ReshardRefused
 from lmres.gemini.reading import StepSource
 from lmres.link.settings import ResumeSettings
-from lmres.policy.messages import listed
 from lmres.system.log_output import say
 from lmres.system.torch_names import describe
-from lmres.system.words import counted
+from lmres.system.words import counted, first_few
 
 
 def resharding(captured: Captured, source: StepSource, settings: ResumeSettings, report: Reporter) -> Resharding:
@@ -110,6 +109,6 @@ class OldRank(OtherRank):
             ids = {id(captured.graph[index]) for index in lost}
             names = {path.partition("[")[0] for path, node in nodes.below(captured.graph, [0]) if id(node) in ids}
             self._differences.append(
-                f"the tensors in {listed(sorted(names))} cannot be resharded and are not restored: use DTensors"
+                f"the tensors in {first_few(sorted(names), 20)} cannot be resharded and are not restored: use DTensors"
             )
         return lost | super().own_nodes(twins, present)

@@ -238,13 +238,13 @@ class SnapshotWriter:
             return False
         copied = capture.copy.finish()
         numbers, step = self._numbers, capture.step
-        is_good = numbers.accepts(step, finite=copied.finite, all_finite=copied.all_finite)
-        is_good |= is_forced and copied.finite
+        finite = numbers.is_finite(copied)
+        is_good = numbers.accepts(step, finite=finite) or (is_forced and finite)
         if not settle_all(capture.guesses) or capture.is_withdrawn or copied.torn or not is_good:
             self.vault.discard(capture.grant)
             if not is_good and not capture.is_withdrawn:
                 self._schedule.left_out(step)  # an extra step would be no better
-            if not copied.finite and not capture.is_withdrawn:
+            if not finite and not capture.is_withdrawn:
                 self.nonfinite_step = step
                 self.vault.report(StepNotFinite(step, layout=capture.equals, trains_on=not numbers.acts))
                 if not numbers.acts:

@@ -18,13 +18,12 @@ from lmres.observer.client import TIMEOUT_MS, NoSuchRun, Observer, RunAddress
 from lmres.observer.run import run_policy
 from lmres.observer.status import NodeStatus
 from lmres.policy.load import load_policy
-from lmres.policy.messages import listed
 from lmres.policy.schema import Policy, policy_digest
 from lmres.rendezvous.protocol.records import RunConfig, VaultSummary
 from lmres.rendezvous.versions import versions
 from lmres.store.api import Get, Txn
 from lmres.store.open import open_store
-from lmres.system.words import counted
+from lmres.system.words import counted, first_few
 
 HERE = "this host"
 CONNECT_TIMEOUT_S = 3.0
@@ -119,7 +118,7 @@ def differences(values: Mapping[str, str]) -> str:
             hosts.setdefault(value, []).append(host)
     if len(hosts) < 2:
         return ""
-    return "; ".join(f"{clean(value)} on {clean(listed(names))}" for value, names in hosts.items())
+    return "; ".join(f"{clean(value)} on {clean(first_few(names, 20))}" for value, names in hosts.items())
 
 
 def check_clocks(ahead_s: Mapping[str, float]) -> CheckResult:
@@ -159,7 +158,7 @@ def check_bandwidth(bytes_per_s: Mapping[str, int]) -> CheckResult:
     slow = [f"{clean(node_id)} with {rate:.0f} MB/s" for node_id, rate in rates.items() if rate * MAX_SLOWDOWN < usual]
     if slow:
         advice = "check the links of these hosts and of their peers; checkpoint.copy_network chooses the network"
-        return CheckResult("warn", f"{found}, but {listed(slow)}", advice)
+        return CheckResult("warn", f"{found}, but {first_few(slow, 20)}", advice)
     return CheckResult("ok", found)
 
 
@@ -171,7 +170,7 @@ def check_budgets(states: Mapping[str, VaultSummary]) -> CheckResult:
     for lacks, text in NO_MEMORY_FOR.items():
         nodes = [node_id for node_id, state in known.items() if state.lacks == lacks]
         if nodes:
-            found = f"{clean(listed(nodes))}: {text}"
+            found = f"{clean(first_few(nodes, 20))}: {text}"
             return CheckResult("fail" if lacks == "state" else "warn", found, clean(known[nodes[0]].shortage))
     most = max(known.values(), key=lambda state: state.memory_bytes)
     used = f"{size_text(most.memory_bytes)} of {size_text(most.memory_limit_bytes)}"

@@ -15,9 +15,9 @@ from lmres.gemini.protocol.inventory import Doubt
 from lmres.link.messages import Trouble
 from lmres.scout.failures import Recorded
 from lmres.scout.hangs.localize import Suspect
+from lmres.system.words import first_few
 
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
-_MAX_NAMES = 32
 
 Action = Literal["start", "restart", "replace", "shrink", "stop"]
 
@@ -29,8 +29,7 @@ def plain_text(text: str) -> str:
 
 def some_names(names: Sequence[object]) -> str:
     """Return a list for a message. Of thousands of nodes it names only the first."""
-    shown = ", ".join(map(str, names[:_MAX_NAMES]))
-    return f"{shown} and {len(names) - _MAX_NAMES} more" if len(names) > _MAX_NAMES else shown
+    return first_few(names, 32) if names else ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -43,6 +43,7 @@ def test_nan_at_a_step_that_was_finite_before_points_at_the_node_and_a_spike_doe
     finds(story, 100, safe=98)
     plan = finds(story, 99, safe=98)
     assert (plan.skipped, [each.node_id for each in plan.quarantined]) == ((), ["b"])
+    story.holds("b")
     assert [each.node_id for each in finds(story, 5000, None, until=5010, safe=5040).quarantined] == ["b"]
 
 

@@ -5,8 +5,10 @@ from __future__ import annotations
 import contextlib
 import threading
 from collections.abc import Callable, Iterable
-from concurrent.futures import Future, wait
+from concurrent.futures import wait
 from typing import TypeVar
+
+from lmres.system.sockets import in_thread
 
 T = TypeVar("T")
 
@@ -47,18 +49,7 @@ def in_parallel(work: Callable[[T], object], items: Iterable[T], threads: int) -
 
 def within(limit_s: float, call: Callable[[], T]) -> T:
     """Return the result of a call that cannot be interrupted. Raises TimeoutError, and leaves the call to itself."""
-    result: Future[T] = Future()
-
-    def run() -> None:
-        try:
-            result.set_result(call())
-        except BaseException as error:
-            result.set_exception(error)
-
-    try:
-        threading.Thread(target=run, name="lmres-request", daemon=True).start()
-    except RuntimeError:  # the interpreter ends
-        run()
+    result = in_thread(call)
     if not wait([result], limit_s).done:
         raise TimeoutError
     return result.result()

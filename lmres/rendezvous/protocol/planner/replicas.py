@@ -139,7 +139,8 @@ class _GroupRules(RecoveryRules):
             return replace(state, lost=state.lost and (state.refused or not self.has_twin))
         own = f"its own is of step {state.step}" if state.step else "it has none of its own"
         words = f"gets the state from a replica that trains ({some_names(self.donors)})"
-        return replace(state, lost=False, words=words if self.donors else f"the newest stored state counts, and {own}")
+        is_given = self.donors and not any(each.cause.trouble for each in self.view.failures(newest.generation))
+        return replace(state, lost=False, words=words if is_given else f"the newest stored state counts, and {own}")
 
     def taking(self, nodes: tuple[str, ...]) -> _GroupRules:
         """Return the rules for which the vaults of these nodes must report what they have for this group, too."""
