@@ -4,8 +4,6 @@ Quorum mode, the metrics and the webhook are built on ``lmres.rendezvous``, whic
 are imported here, and only when an agent needs them.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import uuid

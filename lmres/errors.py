@@ -4,8 +4,6 @@ An error that ends an agent carries the exit code of the process, so a scheduler
 says what was found, what was expected and what to do.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 
 

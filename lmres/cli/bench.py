@@ -5,8 +5,6 @@ agent, and the same command must be started on the other hosts. Each host prints
 ``recovery_completed``. All processes are killed at the end, also after an error.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import tempfile

@@ -1,7 +1,5 @@
 """``lmres checkpoints``: list the kept steps, verify them, or export one. Only ``export`` imports torch."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

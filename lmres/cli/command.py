@@ -5,8 +5,6 @@ A subcommand is a module with ``HELP``, ``configure`` and ``execute``; ``main`` 
 turns them into a message and an exit code.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

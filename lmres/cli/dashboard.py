@@ -1,7 +1,5 @@
 """``lmres dashboard``: a live view of a run as a local web page, on which nodes can be drained and readmitted."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 

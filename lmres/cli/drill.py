@@ -1,7 +1,5 @@
 """``lmres drill``: cause faults in a throw-away run on this host, and check that it deals with them."""
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import tempfile

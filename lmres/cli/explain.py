@@ -1,8 +1,6 @@
 """``lmres explain``: look up a name in the tables from which the manual's reference is made. An installed package has
 no manual."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Iterator
 from dataclasses import fields

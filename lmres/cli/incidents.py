@@ -1,7 +1,5 @@
 """``lmres incidents``: list the recoveries of a run, and show the timeline of one."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """``lmres lighthouse``: serve replicas that run under separate, plain torchruns. The flags are torchft's."""
 
-from __future__ import annotations
-
 import argparse
 import signal
 import sys

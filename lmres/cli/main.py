@@ -3,8 +3,6 @@
 Exit codes: 0, 64 (usage or configuration), 69 (no such run), and those that a subcommand's help names.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -1,7 +1,5 @@
 """``lmres policy``: show the effective policy, check a file, or print the JSON Schema."""
 
-from __future__ import annotations
-
 import argparse
 import json
 

@@ -1,7 +1,5 @@
 """``lmres drain``, ``readmit``, ``rehearse``, ``rollback`` and ``stop``: ask a run for something."""
 
-from __future__ import annotations
-
 import argparse
 import getpass
 import socket

@@ -1,7 +1,5 @@
 """``lmres run``: protect the training that a command starts (``lmres.prefix``)."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

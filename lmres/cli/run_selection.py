@@ -1,7 +1,5 @@
 """Select the run that a command is about, by torchrun's options or variables, or among those of ``lmres run``."""
 
-from __future__ import annotations
-
 import argparse
 import os
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """``lmres secret``: make the file that lets only the agents of a run take part in it."""
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """``lmres status``: show the state of a run and of each node."""
 
-from __future__ import annotations
-
 import argparse
 from bisect import bisect_left
 from collections.abc import Sequence

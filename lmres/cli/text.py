@@ -4,8 +4,6 @@ Text from a store or a file may contain control characters. ``cut``, ``wrap`` an
 with such text must go through one of these. JSON output does not need this, because it is escaped to ASCII.
 """
 
-from __future__ import annotations
-
 import shutil
 import sys
 import textwrap

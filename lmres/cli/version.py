@@ -1,7 +1,5 @@
 """``lmres version``: print the versions that a problem report needs."""
 
-from __future__ import annotations
-
 import argparse
 import platform
 from importlib import metadata

@@ -4,8 +4,6 @@ Node names, reasons and exceptions come from other hosts. The script only ever s
 allows no other script, no style and no connection to elsewhere.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import html

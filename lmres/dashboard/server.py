@@ -11,8 +11,6 @@ foreign page in the same browser can not act. Where reading needs no token, a re
 ``localhost``. So a foreign page can not read either, also if its name is made to lead here (DNS rebinding).
 """
 
-from __future__ import annotations
-
 import hmac
 import ipaddress
 import secrets

@@ -6,8 +6,6 @@ the failure was noticed before it, and the workers stopped after it.
 Source: "Trace Event Format" (Google), complete events (X) and metadata events (M).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from lmres.observer.incidents import Incident, NodePhases

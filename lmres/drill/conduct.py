@@ -1,7 +1,5 @@
 """Carry out a campaign: start the run, cause the faults, let it end, and compare."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import random

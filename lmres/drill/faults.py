@@ -1,7 +1,5 @@
 """The kinds of faults that a drill can cause, and what has to follow from each."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

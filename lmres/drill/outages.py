@@ -1,7 +1,5 @@
 """The faults of a trace, as values. ``trace.py`` reads them from a file."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass

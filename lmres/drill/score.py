@@ -6,8 +6,6 @@ events. Faults that were caused before the run had recovered from the one before
 In ``mode: quorum`` each replica is judged by the rules for a whole run, with the faults that hit it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import combinations, pairwise

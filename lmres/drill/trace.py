@@ -8,8 +8,6 @@ its cells. Empty rows, repeated column names and totals are left out. The number
 decimal mark is a point or a comma.
 """
 
-from __future__ import annotations
-
 import csv
 import io
 import math

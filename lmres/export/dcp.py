@@ -6,8 +6,6 @@ is split as if each file were written by another rank, and a file has about a qu
 Torch reads a whole chunk for any part of it. So a tensor is cut as the run had sharded it, and further by rows.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Iterator

@@ -6,8 +6,6 @@ A rank without a manifest makes a step incomplete: its writer has not finished, 
 valid, and a file that is not as its manifest says, are damage.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Iterator, Sequence

@@ -5,8 +5,6 @@ until it is read, and no longer: the job keeps only one newer step meanwhile. A 
 there, which costs the job nothing.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

@@ -3,8 +3,6 @@
 A folder that exists may have other files, such as a tokenizer. They stay, also with ``--overwrite``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

@@ -1,7 +1,5 @@
 """Export one step: choose its model, write the files, and move them to their place if all digests were right."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Mapping

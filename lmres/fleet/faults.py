@@ -1,7 +1,5 @@
 """Which host fails when: drawn from rates, or taken from a trace of real faults."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate

@@ -1,7 +1,5 @@
 """Take fault rates and recovery times from the events of an earlier run."""
 
-from __future__ import annotations
-
 import statistics
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence

@@ -4,8 +4,6 @@ Restart mode follows Young (CACM 1974) and Daly (FGCS 2006): between two capture
 a capture holds it up for ``capture_s``, and a fault takes back the work since the last one.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

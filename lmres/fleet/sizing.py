@@ -4,8 +4,6 @@ One more standby is worth it if the run gains more than this host could have don
 is the one with which all hosts together do the most work. A bad run decides, because a person plans only one run.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Callable, Mapping, Sequence

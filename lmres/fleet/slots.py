@@ -5,8 +5,6 @@ one. So the question is asked in a run of two nodes, and most answers are rememb
 repaired host comes back. Such a host takes an empty slot, else that of an unhealthy node, else it is a standby.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections import deque

@@ -4,8 +4,6 @@ This calls ``madvise`` of the C library, not the method of ``mmap``. The calls t
 interpreter lock.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import mmap

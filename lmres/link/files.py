@@ -5,8 +5,6 @@ that moment are *kept open*, such as a log, and the worker reports them. Any oth
 (``lmres.rendezvous.workers.stop``). Only ``/proc`` is read, so a disk that does not answer delays nothing.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 import struct

@@ -34,8 +34,6 @@ An operation in a ring has its index in the ring at its beginning and, written l
 reader ignores it. The worker imports this before anything of the user, so it must not import slow modules.
 """
 
-from __future__ import annotations
-
 import struct
 
 PAGE_MAGIC = b"lmresPG\x02"

@@ -1,7 +1,5 @@
 """Read the event files of agents."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 

@@ -4,8 +4,6 @@ Every agent writes an event for each fault and plan that it sees. The same fault
 earliest time. Times of different hosts are compared only for display.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace

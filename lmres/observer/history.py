@@ -5,8 +5,6 @@ sees the same, however late it starts, and the size does not depend on the age o
 the clocks of the run's hosts.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Iterator
 from dataclasses import dataclass

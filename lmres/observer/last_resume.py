@@ -1,7 +1,5 @@
 """Say how the last resume of a run went: in a recovery, a rehearsal, or a start from files."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 

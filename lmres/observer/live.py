@@ -1,7 +1,5 @@
 """Follow a run: what can only be said after it was read several times, and the newest view of it."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace

@@ -5,8 +5,6 @@ number of series is fixed, and every counter exists from the start: Prometheus d
 counter that appears later.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from itertools import product

@@ -4,8 +4,6 @@ A heartbeat does not say which generation it is about. After a plan it first has
 of workers that are still starting, and for some seconds what the vault kept before. The plan knows better.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from lmres.observer.run import RoleName, RunState

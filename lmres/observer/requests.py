@@ -4,8 +4,6 @@ A request is a record in the store, and the agents act on it. The answer also sa
 ``decide`` from the same records. This is a forecast: another failure may come first.
 """
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass
 from typing import Literal

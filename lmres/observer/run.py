@@ -1,7 +1,5 @@
 """Derive the state of a run and of its replicas, and the role of each node from the run's records."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Literal

@@ -1,7 +1,5 @@
 """The status of a run as one value: the run, its nodes, what was found, and what it is not protected from."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Literal

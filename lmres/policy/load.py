@@ -1,7 +1,5 @@
 """Load the policy from its file."""
 
-from __future__ import annotations
-
 import codecs
 import os
 import re

@@ -1,7 +1,5 @@
 """What messages say about a value: the value itself, what is allowed instead, and the nearest valid name."""
 
-from __future__ import annotations
-
 import difflib
 from collections.abc import Iterable
 

@@ -7,8 +7,6 @@
 * Files under the unexpanded name are never passed over. Version 0.1 wrote to folders named ``$SCRATCH`` and ``s3:``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -5,8 +5,6 @@ two things (``1,000``, ``1.000`` steps, ``1:30``, ``2M``) is not read. The funct
 says what is allowed. The patterns are valid in Python and in JSON Schema, so the schema accepts what is read.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from fractions import Fraction

@@ -1,7 +1,5 @@
 """The URL of ``observe.webhook``. It is a secret that allows posting, so no text of lmres repeats it."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from urllib.parse import urlsplit

@@ -4,8 +4,6 @@ A field that the file leaves out has the default of the policy. A field without 
 a note. A field that LM Resiliency does not have is an error, as it is there.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final, get_type_hints
 

@@ -1,7 +1,5 @@
 """Choose the rendezvous of a launch. An option of ``lmres run`` comes first, then the command, then the scheduler."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """Change a launch of torch at its last moment, in the launcher's own process. All other settings stay."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import hashlib

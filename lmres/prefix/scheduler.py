@@ -1,7 +1,5 @@
 """Read a job's hosts and its name from the variables of Slurm, Kubeflow or SkyPilot."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import re

@@ -4,8 +4,6 @@ Programs between this process and the agent may end on a signal, and may turn th
 gets each signal directly, the supervisor waits for it too, and its code counts in both cases.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

@@ -9,8 +9,6 @@ A new replica gets the pool with the training state. It is assigned no samples u
 others have begun their step without knowing of it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 

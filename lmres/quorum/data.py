@@ -1,7 +1,5 @@
 """Assign the samples of a dataset to replicas."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Connect a process to the other replicas, through the store of the run."""
 
-from __future__ import annotations
-
 import logging
 import math
 import os

@@ -1,7 +1,5 @@
 """What an agent in ``mode: quorum`` checks before it joins, and what it passes to its workers."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import msgspec

@@ -3,8 +3,6 @@
 Sources: LocalSGD, arXiv 1805.09767. DiLoCo, arXiv 2311.08105. Streaming DiLoCo, arXiv 2501.18512.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial

@@ -4,8 +4,6 @@ A step is never lost. If a replica dies, the others finish the same step without
 the others begin a step.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import logging

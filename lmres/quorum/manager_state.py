@@ -1,7 +1,5 @@
 """The state of a program with a ``Manager``, as another replica or the vault gets it."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Callable, Iterator

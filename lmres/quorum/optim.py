@@ -1,7 +1,5 @@
 """The wrapper of an optimizer that begins and commits steps through the manager. The names are torchft's."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

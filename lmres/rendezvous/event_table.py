@@ -3,8 +3,6 @@
 A field whose name says it all has an empty text. A test compares the table with the calls that emit events.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

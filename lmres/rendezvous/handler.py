@@ -7,8 +7,6 @@
 The agent exits by SystemExit with a documented code, or by torch's own ChildFailedError if the training failed.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

@@ -12,8 +12,6 @@ are found here, before a socket is opened, and reported in one message. The rule
 - torchrun itself always adds ``timeout`` (900 if the user gave none).
 """
 
-from __future__ import annotations
-
 import hashlib
 import ipaddress
 import re

@@ -8,8 +8,6 @@ seen, the total ends with the start of the workers.
 The last three phases are also split by what the workers were doing: the *parts of the start*.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 

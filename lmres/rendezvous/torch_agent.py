@@ -7,8 +7,6 @@ torchrun does not pass ``--node-rank`` and ``--shutdown-timeout`` either. They a
 ``LaunchConfig`` of the callers. So call these functions from the rendezvous handler's thread.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """The versions that an agent registers, and that ``lmres doctor`` compares."""
 
-from __future__ import annotations
-
 import os
 import platform
 

@@ -4,8 +4,6 @@ With three or more replicas, a strict majority is taken to be right and the othe
 without a majority, it is only known that they differ. Source: symmetric consensus among equal peers (arXiv 2608.11034).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

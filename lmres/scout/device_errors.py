@@ -14,8 +14,6 @@ counts, and the rows go from the most telling to the least. The words are those 
 libraries' status names, and of torch's ``NCCLUtils.cpp`` and ``ProcessGroupNCCL.cpp``. ROCm's have the same form.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Literal
 

@@ -11,8 +11,6 @@ When one rank dies, the others soon fail because their connections break. So eac
 The first cause is the finding with the strongest weight; among equal weights, the one that arrived first.
 """
 
-from __future__ import annotations
-
 import errno
 import re
 import signal

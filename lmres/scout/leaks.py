@@ -4,8 +4,6 @@ Memory that is taken once (the first steps, a cache, an evaluation) is no leak. 
 halves of the steps. Each process counts from its own first sample, since loaders start new processes in each epoch.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Hashable, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Where the store of a run is, and how a client gets access. The agent passes it to its workers as JSON."""
 
-from __future__ import annotations
-
 import hashlib
 from typing import Literal
 

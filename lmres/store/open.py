@@ -1,7 +1,5 @@
 """Open a connection to the store of a run, whatever its type."""
 
-from __future__ import annotations
-
 from lmres.store.address import StoreAddress
 from lmres.store.api import StoreClient
 from lmres.store.etcd.client import EtcdStore

@@ -4,8 +4,6 @@ The digest covers the key and the value. So a foreign record, or one that was mo
 older record of the same key is accepted again: plans and evidence never change, so that has no effect on them.
 """
 
-from __future__ import annotations
-
 import hmac
 import logging
 import re

@@ -1,7 +1,5 @@
 """The run's secret and its file. ``handshake`` has the proof that an end of a connection knows it."""
 
-from __future__ import annotations
-
 import hmac
 import os
 import secrets

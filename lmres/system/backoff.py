@@ -4,8 +4,6 @@ The first restart is immediate, because the training state is unprotected withou
 most likely finds too little memory. So the delays grow, to leave the memory to the training program.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 DISTANCES_MS = (0, 2_000, 5_000, 10_000, 30_000, 60_000)

@@ -4,8 +4,6 @@ The limits of all parent groups apply too. Inside a container, ``/proc/self/cgro
 does not exist; the root of the mount is then the container's own group. Files that cannot be read are skipped.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath

@@ -1,7 +1,5 @@
 """Find classes without running their code."""
 
-from __future__ import annotations
-
 
 def subclasses(base: type) -> list[type]:
     """Return each class below ``base`` once. No metaclass is asked to hash or compare."""

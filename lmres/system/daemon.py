@@ -5,8 +5,6 @@ bound, so that early clients wait in the listen queue. ``-S`` (no ``site``) make
 code of the training environment out of the process.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

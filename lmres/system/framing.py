@@ -4,8 +4,6 @@
 the body is stored.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from lmres.errors import RecordError

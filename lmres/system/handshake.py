@@ -22,8 +22,6 @@ Rules:
 ``Handshake`` does no I/O and knows no time: whoever drives it sets the deadline.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hmac
 import os

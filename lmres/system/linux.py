@@ -7,8 +7,6 @@ A Python has only what the headers of its build knew. That of conda-forge is bui
 Small processes and every worker import this module, so it imports only what is cheap.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import signal

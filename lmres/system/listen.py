@@ -1,7 +1,5 @@
 """Take a free port, or one of those that the site opens between its hosts (``ports``)."""
 
-from __future__ import annotations
-
 import errno
 import random
 import socket

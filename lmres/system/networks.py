@@ -1,7 +1,5 @@
 """Find this host's address in a network that is named alike for all hosts, as ``NCCL_SOCKET_IFNAME`` does."""
 
-from __future__ import annotations
-
 import ipaddress
 import socket
 

@@ -14,8 +14,6 @@ Any process may raise its value and undo that. To go below the initial value it 
 ``CAP_SYS_RESOURCE``, which root usually has. Without it, vault, store and guardian keep the agent's value.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from pathlib import Path

@@ -10,8 +10,6 @@ is ours, unless it only passes on what is wrong elsewhere:
 It is also ours if torch calls one of our classes with arguments that the class does not take.
 """
 
-from __future__ import annotations
-
 import opcode
 import re
 

@@ -10,8 +10,6 @@ between two of its looks at the clock. So:
 So a limit may end late, but never because of a stop. Times are milliseconds of this process's monotonic clock.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

@@ -10,8 +10,6 @@ Rules:
    range of ephemeral ports (TCP simultaneous open).
 """
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import socket

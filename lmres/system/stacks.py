@@ -1,7 +1,5 @@
 """Shorten a stack or a traceback so that it still says where the program is. The innermost frames are often ours."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

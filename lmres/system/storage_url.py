@@ -3,8 +3,6 @@
 The URL goes to logs, events, records and command lines. So one that may hold a secret is refused, and not shown.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import re
 from dataclasses import dataclass

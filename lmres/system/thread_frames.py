@@ -5,8 +5,6 @@ finalizer then lets another thread run, and that starts or ends a thread, the wh
 (https://github.com/python/cpython/issues/106883).
 """
 
-from __future__ import annotations
-
 import gc
 import sys
 from types import FrameType

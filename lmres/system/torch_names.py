@@ -3,8 +3,6 @@
 No list of them is kept: the error itself tells which one it is. This module does not import torch.
 """
 
-from __future__ import annotations
-
 import sys
 from types import ModuleType
 

@@ -1,7 +1,5 @@
 """The grammar of messages."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 

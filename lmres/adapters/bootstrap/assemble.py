@@ -1,7 +1,5 @@
 """Install the engine, its patches and the checkpointer in this process, before any code of the program runs."""
 
-from __future__ import annotations
-
 import atexit
 import os
 from collections.abc import Callable

@@ -7,8 +7,6 @@ library and ``LIBRARIES``, so that no other code can train for it.
 Any other program may be the training. ``LMRES_ATTACH=0`` or ``1`` overrules this for one process.
 """
 
-from __future__ import annotations
-
 import dis
 import re
 import sys

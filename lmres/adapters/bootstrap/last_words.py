@@ -13,8 +13,6 @@ code of a ``SystemExit`` that ends it, but the C library passes it to the functi
 stores its first argument at the address in the second. ``srand48_r`` does that, as ``EXIT_NOTE``.
 """
 
-from __future__ import annotations
-
 import ctypes
 import functools
 import mmap

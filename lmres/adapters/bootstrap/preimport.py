@@ -17,8 +17,6 @@ Many packages only ask, while they are imported, whether there is a GPU. ``Devic
 short-lived child. A package that needs more, such as the compute capability, is imported by each worker.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import importlib

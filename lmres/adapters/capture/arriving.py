@@ -8,8 +8,6 @@ contiguous for them, because that would need memory of its size. A reduction kee
 reason: CUDA converts the whole tensor first for ``sum(dtype=torch.int64)``. The work is queued on the current stream.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass

@@ -9,8 +9,6 @@ rank is restored from another rank's bytes. So it must depend on the position of
   they keep the type of the values, so the tensor is not copied. Only a tensor with gaps in its memory is.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

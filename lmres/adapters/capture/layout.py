@@ -13,8 +13,6 @@ A snapshot that is read comes from the memory of this host's vault, or its diges
 fields are not checked again here. Nothing is unpickled.
 """
 
-from __future__ import annotations
-
 import json
 import warnings
 from collections.abc import Mapping, Sequence

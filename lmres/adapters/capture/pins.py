@@ -10,8 +10,6 @@ Other threads use the first device by default, which would cost each process som
 names its device.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

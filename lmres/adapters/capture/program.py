@@ -1,7 +1,5 @@
 """Inspect a program's objects: its modules, the shards of its parameters, and functions in its state."""
 
-from __future__ import annotations
-
 import types
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial

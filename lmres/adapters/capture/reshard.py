@@ -12,8 +12,6 @@ The rank has the snapshot of one old rank, its *donor*. The rules:
 5. No shard is used before the digest of its part is checked (``finish``).
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import math

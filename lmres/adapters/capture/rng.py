@@ -3,8 +3,6 @@
 Reading a state draws no numbers.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 import sys

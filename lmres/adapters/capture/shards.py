@@ -5,8 +5,6 @@ empty. Dimensions of the mesh split in their order. A strided shard (FSDP2 over 
 splits what later dimensions have left, and its factor is the number of their pieces.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import math

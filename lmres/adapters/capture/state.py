@@ -1,7 +1,5 @@
 """The records of a training state: the program's objects that it consists of, and the items found in them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypeAlias, TypedDict

@@ -3,8 +3,6 @@
 Headers are read when they are needed. Ranks have nearly the same header, so what is equal is kept once.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math

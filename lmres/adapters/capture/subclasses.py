@@ -10,8 +10,6 @@ Its first inner tensor stands in its place among the items. The note of that ite
 | ``is_packed`` | the first inner tensor alone may not hold the outer one's values, as with quantization |
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

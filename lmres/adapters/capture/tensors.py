@@ -8,8 +8,6 @@
   unknown size or on an unsupported device, and classes that define their own operations (but see ``subclasses``).
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import math

@@ -7,8 +7,6 @@ A vault's memory is pinned in pieces, and CUDA refuses a copy that crosses the b
 is divided at the addresses that are multiples of ``PIN_BYTES``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 
 import torch

@@ -24,8 +24,6 @@ A graph and a route cannot be made from the older notes, so ``resume.old`` resto
 to 4 is not read. Their pickled notes are dropped unread.
 """
 
-from __future__ import annotations
-
 import json
 import struct
 from typing import Any

@@ -18,8 +18,6 @@ floats exact). Everything else is an object with one key, which names its kind:
 A value of any other type raises an error that says where it was found.
 """
 
-from __future__ import annotations
-
 import functools
 import io
 import math

@@ -15,8 +15,6 @@ Rules:
 9. What replicas have in common is written once (``SharedParts``).
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

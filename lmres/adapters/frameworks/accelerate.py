@@ -4,8 +4,6 @@ But ``save_state`` with automatic names refuses to write a checkpoint that exist
 repeated is removed before it is written again, and during a resume none is written.
 """
 
-from __future__ import annotations
-
 import shutil
 import sys
 from collections.abc import Iterable

@@ -8,8 +8,6 @@ Without the adapter, lmres cannot know whether a state is complete. So if the ad
 restored: the program trains on, and after a failure it starts by itself.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import pkgutil

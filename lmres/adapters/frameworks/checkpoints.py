@@ -1,7 +1,5 @@
 """Functions that adapters of earlier releases call. A loop is sought, so it need not begin at a checkpoint."""
 
-from __future__ import annotations
-
 
 def saved(engine: object, path: object) -> None:
     """Do nothing."""

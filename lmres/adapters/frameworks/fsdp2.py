@@ -5,8 +5,6 @@ The rows are the state. For computing, the framework gathers the whole parameter
 *Replay* gathers nothing: it generates parameters of the forms that the gathered ones have.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

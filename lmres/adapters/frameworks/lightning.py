@@ -14,8 +14,6 @@ The table of its ``CSVLogger`` continues after a restart, and has each row once:
    restart replaces them, from the row on that it repeats. In doubt a row stays.
 """
 
-from __future__ import annotations
-
 import contextlib
 import csv
 import functools

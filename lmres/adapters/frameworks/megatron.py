@@ -10,8 +10,6 @@
   of gradients.
 """
 
-from __future__ import annotations
-
 import functools
 import sys
 from collections.abc import Callable, Iterator, Mapping

@@ -4,8 +4,6 @@ In 0.3 its data loader is that of torchdata. If the dataset has no state, that l
 counts them twice. The next resume would then skip too many, so the count is corrected.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from types import ModuleType
 from typing import Any, ClassVar

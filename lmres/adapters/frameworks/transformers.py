@@ -1,7 +1,5 @@
 """Transformers: the loop of its ``Trainer`` is sought like a program's own. That needs no patch."""
 
-from __future__ import annotations
-
 import json
 import sys
 import weakref

@@ -1,7 +1,5 @@
 """The functions of libraries with which a program saves and loads checkpoints of its own."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Trace the lines of a few frames for a moment. A debugger or ``coverage`` that traces already misses no event."""
 
-from __future__ import annotations
-
 import atexit
 import sys
 from collections.abc import Callable

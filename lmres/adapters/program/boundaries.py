@@ -7,8 +7,6 @@ backward runs. The snapshot from there is then discarded, and boundaries after s
 from then on.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ Such a value is *clocked*. It is followed backwards by name: through assignments
 from a flag that gets a constant to the ``if`` around it. Arguments are not followed into a function.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 from collections.abc import Iterator

@@ -6,8 +6,6 @@ because they must make the same choices. The states at the beginning of the prog
 each generator.
 """
 
-from __future__ import annotations
-
 import functools
 import random
 import re

@@ -6,8 +6,6 @@ thread counts the seconds itself, so a process that was stopped (SIGSTOP) does n
 does not return (a device, a dead file system) cannot be interrupted; the agent detects it as a hang.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -5,8 +5,6 @@ program as it was at the header, or at the ``if`` or ``try`` of that block: that
 new process arrives there, and the statement decides again. So the loop ends at once, unless it now goes further.
 """
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """Carry over what a loop has changed in its process outside of any variable, and what depends on its clock."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

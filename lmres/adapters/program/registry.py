@@ -3,8 +3,6 @@
 A program may create new ones for each fold or trial, and the old ones must be freed.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field

@@ -6,8 +6,6 @@ variables are restored, since a library may keep it where no walk looks. So each
 others than in the snapshot before, that one's variables are kept too: a new process can run the rounds in between.
 """
 
-from __future__ import annotations
-
 import base64
 import functools
 import weakref

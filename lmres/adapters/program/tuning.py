@@ -4,8 +4,6 @@ The values that the loop has left in them do not show what the user has changed.
 do. A schedule with new settings is stepped from its beginning to where the captured one was.
 """
 
-from __future__ import annotations
-
 import copy
 import itertools
 import math

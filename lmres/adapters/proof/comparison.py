@@ -4,8 +4,6 @@ On the CPU a step must give the same bits. Kernels of devices need not, so there
 and each tensor that changed in two steps must still change.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple

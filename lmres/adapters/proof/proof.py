@@ -17,8 +17,6 @@ A repeated step that differs without such a reason fails the attempt, and the ne
 ordinary checkpoint would change both.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 from collections import deque

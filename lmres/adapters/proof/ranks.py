@@ -4,8 +4,6 @@ Often only rank 0 loads the program's checkpoint, and the other ranks get the pa
 count their steps from the same one, so rank 0 decides.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

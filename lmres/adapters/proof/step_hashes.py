@@ -7,8 +7,6 @@ the worker. It is no part of a snapshot, and does not leave the host. No step wa
 when they have arrived. The ``Lessons`` of a failed attempt lie in the same memory.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import struct

@@ -20,8 +20,6 @@ on the device, would raise into the program. So the switch only warns, and this 
 Fused attention needs a rule of its own: its backward is deterministic only in strict mode, and it warns only once.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import warnings

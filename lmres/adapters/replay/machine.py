@@ -4,8 +4,6 @@ Another processor, number of threads or library version may add numbers in anoth
 not compared: neither their states nor their replays.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from itertools import takewhile
 

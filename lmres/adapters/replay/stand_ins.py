@@ -4,8 +4,6 @@ A *stand-in* (see the README) has parameters with the forms that this rank compu
 that computes wrongly does so with any weights. Modules with equal stand-ins are *twins*, and one is computed for all.
 """
 
-from __future__ import annotations
-
 import copy
 import warnings
 from collections.abc import Callable, Hashable, Iterator

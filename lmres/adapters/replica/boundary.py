@@ -1,7 +1,5 @@
 """The program's state between two steps, as it goes from one replica to another."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass, replace
 from types import FrameType

@@ -3,8 +3,6 @@
 The modules are known by the numbers of their groups, since ``replicate()`` hides its one from the program.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Mapping
 from typing import TypeAlias

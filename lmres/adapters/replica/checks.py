@@ -1,7 +1,5 @@
 """What replicas compare: digests of their tensors, and replays of the model's parts."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 from typing import Any

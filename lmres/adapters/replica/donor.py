@@ -8,8 +8,6 @@ They add three to those of ``adapters/resume/other_rank.py``:
    evaluate the model alone, and keep the best result. ``own_variables.py`` has newer values, also on a new node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The engine of an unchanged program in quorum mode. ``lmres.quorum`` reaches the program only through this class."""
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Callable
 from dataclasses import replace

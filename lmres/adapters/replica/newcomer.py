@@ -6,8 +6,6 @@ restores the state of its own slot, if the vault has one. Then it writes each an
 of ``donor.py``. No step is computed.
 """
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import functools

@@ -10,8 +10,6 @@ The next process of that rank takes a value back if nothing shows that another r
   witness is the first rank of replica 1, which writes its variables for that purpose; for other replicas it is rank 0.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import math

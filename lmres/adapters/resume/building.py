@@ -13,8 +13,6 @@ The steps of a round count for nothing: the restore overwrites what they compute
 4. An evaluation in a round is cut short after a few forwards. All ranks count them alike.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

@@ -10,8 +10,6 @@ kind        value                                                               
 =========== ========================================================================== ==============================
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

@@ -10,8 +10,6 @@ That happens when the number of ranks has changed, and when a replica is healed 
 5. A random generator stays if the ranks have seeded it differently.
 """
 
-from __future__ import annotations
-
 import re
 import types
 from collections.abc import Callable, Iterator, Mapping

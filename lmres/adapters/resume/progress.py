@@ -12,8 +12,6 @@ converted, in the graph and before it is written, to those that a run on the new
 A number does not show its unit. So totals and counters of steps are known by their names.
 """
 
-from __future__ import annotations
-
 import ast
 import math
 import re

@@ -5,8 +5,6 @@ have the same donor. ``progress`` converts its counts of batches and steps. Shar
 restored only if they can be resharded.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Mapping, Sequence
 

@@ -4,8 +4,6 @@ Parameters are restored by name, or the restore fails. Everything else is restor
 is noted for the proof: a failure in one of these parts costs exactness, never the snapshot.
 """
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace

@@ -12,8 +12,6 @@ A snapshot without a route is restored at the program's first training forward i
 its loop at the step by itself, or whose loop cannot be sought.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

@@ -1,7 +1,5 @@
 """Give the program scratch files in place of real ones during a resume, and the real ones back afterwards."""
 
-from __future__ import annotations
-
 import builtins
 import contextlib
 import fcntl

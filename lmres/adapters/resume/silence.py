@@ -6,8 +6,6 @@
    Code that loads data may do that. A daemon thread may start, since it may be needed later.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

@@ -3,8 +3,6 @@
 ``broadcast_object_list`` is not meant: there only the source has the bytes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -5,8 +5,6 @@ for it, on each host that shares the folder. So the holder keeps writing a count
 holder is gone, and the next process that asks takes the lock over. A file without a count is not ours.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

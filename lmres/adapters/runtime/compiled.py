@@ -8,8 +8,6 @@ torch's artifacts have the kernels of GPUs, but only the source of those for the
 libraries that the worker has loaded from the cache. They are built for one kind of processor, and only used on that.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import sys

@@ -10,8 +10,6 @@ the operation holds Python objects. On a busy host the program may be at its end
 So the main thread waits until these threads sleep: after ``destroy_process_group``, and when the interpreter exits.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import time

@@ -7,8 +7,6 @@ While a graph is being recorded our code must not use the device, because CUDA w
 ``before`` are made before a recording starts, those in ``after`` when it is over.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from types import ModuleType
 

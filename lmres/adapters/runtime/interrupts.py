@@ -5,8 +5,6 @@ runs the handler wherever the main thread is, so it may interrupt our code. The 
 received the interrupted frame as an argument.
 """
 
-from __future__ import annotations
-
 from types import FrameType
 
 _HOLDERS = ("/runtime/signals.py", "/snapshots/handlers.py")

@@ -1,7 +1,5 @@
 """Show our work under its own name in ``torch.profiler``."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager, nullcontext
 
 from torch.autograd import profiler

@@ -1,7 +1,5 @@
 """Report to the agent what happens to the training state."""
 
-from __future__ import annotations
-
 import os
 import time
 

@@ -4,8 +4,6 @@ A thread looks at the stack of the main thread now and then, and gives the time 
 the stack shows. That needs no patch, and also sees imports and libraries. ``rendezvous.phases`` names the parts.
 """
 
-from __future__ import annotations
-
 import _thread
 import signal
 import time

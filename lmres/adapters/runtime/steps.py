@@ -6,8 +6,6 @@ parameter, a second phase). **A new step begins when an optimizer steps that has
 counted. A compiled ``step`` is counted, because the hook runs outside the graph.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -4,8 +4,6 @@ A program keeps a future for its last save, waits for it later, and then names t
 from the time in between would lead to an incomplete one. A finished future is captured with its result.
 """
 
-from __future__ import annotations
-
 import time
 import weakref
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 ``schedule`` says when a snapshot is due, ``contents`` what belongs to it, and ``writer`` copies it into the vault.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import time

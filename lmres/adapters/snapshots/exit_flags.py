@@ -7,8 +7,6 @@ A *flag* is a truth value that a condition reads which ends a running loop, dire
 known by its name. A *limit* is an integer in such a condition that no loop counts. It has changed if it is lower.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 from collections.abc import Iterable, Iterator, Mapping

@@ -5,8 +5,6 @@ differs, until the program itself changes that again. What the program derives f
 its training. So nothing is captured while a flag that can end its loop has changed since a signal (``exit_flags``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from types import FrameType
 from typing import Any

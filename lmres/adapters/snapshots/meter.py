@@ -7,8 +7,6 @@
   processor was idle.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

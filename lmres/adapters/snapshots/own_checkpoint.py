@@ -1,7 +1,5 @@
 """Notice that the program loads or saves a checkpoint of its own, and tell the step of one that it has loaded."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

@@ -7,8 +7,6 @@ when the request changes, or after a time limit, even if the agent is gone.
 For a rehearsal the worker goes on for some steps after it has saved the step, and only then reports that one.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

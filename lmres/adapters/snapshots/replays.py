@@ -1,7 +1,5 @@
 """Compute parts of the model again between two steps (``adapters.replay``), at the steps that the group agrees on."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 A snapshot is of use only if all ranks take it. So every reason must name the same step on all ranks.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from enum import Enum, auto

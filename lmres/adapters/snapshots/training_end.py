@@ -7,8 +7,6 @@ is possible, no change by a handler may be left. A rank that got no signal itsel
 A program that stops itself by a clock (``self_stop``) is captured at the first loop that it leaves.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from types import FrameType
 

@@ -5,8 +5,6 @@ host at the next step, and no other capture begins until then. What a snapshot w
 guessed, and a capture with a wrong guess is discarded.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ Everything else that the module holds is copied: buffers, counters, caches, gene
 them. While the copy is computed, ``ReplayGuard`` refuses operations that would change a parameter, and collectives.
 """
 
-from __future__ import annotations
-
 import copy
 import functools
 from collections import deque

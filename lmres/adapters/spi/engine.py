@@ -4,8 +4,6 @@ The engine has these members as plain attributes, so reading one costs no call. 
 has the further members that earlier releases offered.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from contextlib import AbstractContextManager
 from types import SimpleNamespace

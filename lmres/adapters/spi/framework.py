@@ -34,8 +34,6 @@ If a patch of your adapter fails, no state is captured or restored, and the prog
 lower ``cost`` if less is lost without the patch (``spi.fit``).
 """
 
-from __future__ import annotations
-
 import functools
 import re
 import sys

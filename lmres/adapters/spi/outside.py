@@ -7,8 +7,6 @@ them. This can be read from its byte code.
 Functions that it calls are checked too: every function that one of its names could mean. In doubt the answer is no.
 """
 
-from __future__ import annotations
-
 import builtins
 import contextlib
 import dis

@@ -3,8 +3,6 @@
 It begins empty. The assembly of a worker, and ``lmres.enable``, fill it (``frameworks.builtin.register``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from torch.nn import Module

@@ -4,8 +4,6 @@ They served to skip steps and to log reads. A resume now seeks the loop, so most
 a base of the class that its name tells.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext

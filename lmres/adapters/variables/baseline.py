@@ -5,8 +5,6 @@ may make other data each time. A tensor is constant while it has the same versio
 sample of its elements. The counter alone is not enough: averages are often updated through ``.data``.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Compare the graphs of two walks, part by part from their scopes on."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Iterator
 from typing import Any, NamedTuple

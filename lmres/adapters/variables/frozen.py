@@ -1,7 +1,5 @@
 """Turn the state of a few objects into bytes and back: of a sampler, or of a data set in a loader worker."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any
 

@@ -5,8 +5,6 @@ functions that it can put into a variable are the program's own, those that comp
 whose objects the set-up has made.
 """
 
-from __future__ import annotations
-
 import functools
 import sys
 import types

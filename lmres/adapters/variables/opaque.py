@@ -1,7 +1,5 @@
 """Tell from a graph which objects cannot be seen into, and which iterators take their items from one."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 
 from lmres.adapters.variables.names import REPORTERS

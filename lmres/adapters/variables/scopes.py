@@ -1,7 +1,5 @@
 """Find where a walk begins: the frames that run the program, and the globals of its own modules."""
 
-from __future__ import annotations
-
 import functools
 import os
 import re

@@ -1,7 +1,5 @@
 """Describe the tensors and arrays that a walk meets, and collect those whose values must be stored."""
 
-from __future__ import annotations
-
 import array
 import enum
 import mmap

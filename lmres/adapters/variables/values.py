@@ -1,7 +1,5 @@
 """Turn objects without parts into plain data and back: values that never change, and objects that have a state."""
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import decimal

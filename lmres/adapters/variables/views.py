@@ -1,7 +1,5 @@
 """Show each object as a node whose parts are still the objects themselves, and write a part or make an object anew."""
 
-from __future__ import annotations
-
 import argparse
 import array
 import contextlib

@@ -12,8 +12,6 @@ Three graphs decide: the captured one, the baseline of that process (``first``),
 5. What cannot be written is left as it is. ``compare`` finds it afterwards.
 """
 
-from __future__ import annotations
-
 import enum
 import inspect
 import types

@@ -1,7 +1,5 @@
 """Give the tensors, arrays and files of a new process what a graph has for them."""
 
-from __future__ import annotations
-
 import array
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """A process group as the progress page shows it: a short name, its ranks as text, and its counts of operations."""
 
-from __future__ import annotations
-
 import mmap
 import zlib
 

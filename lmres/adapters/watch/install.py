@@ -4,8 +4,6 @@ Functions of torch and of checkpoint libraries are wrapped, so that each call of
 A compiler does not see the wrappers. They work above or below those of ``adapters.program``.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import faulthandler

@@ -13,8 +13,6 @@ Rules:
 After a fork the child records nothing, and its page is private memory.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

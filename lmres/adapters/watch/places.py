@@ -1,8 +1,6 @@
 """Find the places that each step passes (``lmres.scout.hangs.places``). A profile function notes the calls of steps 2
 and 3, and of two more every half hour. A profiler of the program goes first; no places are found then."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 import threading

@@ -16,8 +16,6 @@ wait. For each event two times are known: when the host queued it, and when the 
 A host that is held by a full launch queue gets too much time in one phase. ``lmres.scout.straggler`` allows for that.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass, field
 

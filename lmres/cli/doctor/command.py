@@ -3,8 +3,6 @@
 A check that raises an exception counts as failed. The others still run.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

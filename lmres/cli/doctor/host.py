@@ -1,7 +1,5 @@
 """Check this host: can other hosts reach it, and does the system allow what the agent needs?"""
 
-from __future__ import annotations
-
 import errno
 import os
 import resource

@@ -4,8 +4,6 @@ torch registers plugins when its rendezvous package is imported, and only logs a
 asks torch's own registry, in this Python. If the plugin is missing there, it looks for the reason.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import sys

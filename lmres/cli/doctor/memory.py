@@ -1,7 +1,5 @@
 """Check this host's free memory, and work out how much of it a vault takes."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import psutil

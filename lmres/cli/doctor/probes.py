@@ -1,7 +1,5 @@
 """The trials that need no torch. Each may hang, so it runs as a process and prints its result."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Compare the hosts of a running run, and this host with them. Each agent has written what is needed to the store."""
 
-from __future__ import annotations
-
 import socket
 import statistics
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Compare the policy with the limits of the scheduler that started this process: will a state be saved in time?"""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

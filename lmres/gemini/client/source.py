@@ -10,8 +10,6 @@ Rules:
 4. A range is not checked here, and a vault may reuse its memory during a read. ``reading.CheckedReader`` notices that.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor

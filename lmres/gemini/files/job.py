@@ -3,8 +3,6 @@
 Its reason says what it does beside writing. The package's README lists the reasons with their callers.
 """
 
-from __future__ import annotations
-
 import errno
 import threading
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ A bucket that is mounted through FUSE often cannot rename, synchronise, overwrit
 written from its beginning to its end, and closed. Snapshots need no more than that.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

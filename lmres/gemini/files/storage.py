@@ -4,8 +4,6 @@ Errors are those of a file system. FileNotFoundError proves that there is no suc
 person acts. Any other OSError may pass.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

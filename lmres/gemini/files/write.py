@@ -11,8 +11,6 @@ draft of the manifest stays until the end. It tells a reader that a torn manifes
 An object store needs neither: an object appears as a whole, after its digest was checked. The manifest is put last.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import mmap

@@ -15,8 +15,6 @@ The copies are known only after the first capture. Until then item 3 counts with
 copies that have nothing in common with the local state. So what is learned later rarely takes memory back.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Hashable, Iterable
 from dataclasses import dataclass

@@ -10,8 +10,6 @@ keeps its two older states in memory (``certify``). The rules:
    complete.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from enum import Enum

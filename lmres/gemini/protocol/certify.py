@@ -20,8 +20,6 @@ own rank. A part with *generated* parameters does not depend on the state, so al
 of pure FSDP too. The stages of a pipeline have different parts, and each goes through its own.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace

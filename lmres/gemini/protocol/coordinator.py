@@ -15,8 +15,6 @@ If ranks are replicas of each other, their snapshots are compared before the key
 The rules for files are in ``durable``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 

@@ -12,8 +12,6 @@
 5. Failures are announced once, and again only after a key has come into files. Vaults tell a new coordinator of that.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import TypeAlias

@@ -9,8 +9,6 @@ The lag is largest just before a step becomes safe, since a fault then still lea
 are the worst ones of the last ``WINDOW_S``. Times are seconds of the vault's own clock.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass
 

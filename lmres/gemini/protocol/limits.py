@@ -4,8 +4,6 @@ The limit is a fraction of the memory that the host or the container could give 
 available memory plus the memory that the vault holds. So the limit does not shrink when the vault grows.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 _WRITE_S = 60.0

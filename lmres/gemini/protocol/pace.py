@@ -17,8 +17,6 @@ A rank that has missed a capture does not wait for the next interval. As soon as
 step that lies ``LEAD_S`` ahead, so that they hear of it in time (``extra_step``).
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections import deque

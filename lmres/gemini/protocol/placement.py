@@ -11,8 +11,6 @@ nodes than there are groups. Copies that still share a domain are moved one by o
 domain.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

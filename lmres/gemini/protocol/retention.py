@@ -4,8 +4,6 @@
 The steps that stay in any case are listed in that module.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 

@@ -9,8 +9,6 @@ Rules:
 5. If the system gives less than the limit promises, the budget drops its last item for a while.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, replace

@@ -1,7 +1,5 @@
 """Limit the rate at which a vault sends copies, so that they leave the network to the training."""
 
-from __future__ import annotations
-
 import threading
 import time
 

@@ -8,8 +8,6 @@ Everything here runs in the event loop. Rules:
 4. A worker gets its answer when both the restored snapshot and the assignment are known. Either may come first.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import replace

@@ -12,8 +12,6 @@ Rules:
 5. A lack of memory says nothing about the snapshot. It ends the load at once (``MemoryRefused``).
 """
 
-from __future__ import annotations
-
 import _thread
 import threading
 import time

@@ -9,8 +9,6 @@ local rank has sealed the same key with the same checksum. So no rank is ever re
 Which ranks are replicas is a guess (``RankMemory.content``). A wrong guess costs a capture or two.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable
 
 from lmres.gemini.protocol.coordinator import GroupVerdict

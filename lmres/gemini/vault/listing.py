@@ -5,8 +5,6 @@
 3. After an error the directory is read again, until it works. Each later result that differs is announced.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import asdict, replace
 from functools import partial

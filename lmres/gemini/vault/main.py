@@ -12,8 +12,6 @@ Rules:
     python -m lmres.gemini.vault.main FD PATH OPTIONS    (started by ``client.agent.Vault.start``)
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import os

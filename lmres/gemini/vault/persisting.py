@@ -14,8 +14,6 @@ Rules:
 6. The first removal that fails is reported to the agent. Later ones are only in the vault's log.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from enum import Enum, auto
 from functools import partial

@@ -1,7 +1,5 @@
 """Tell the agent which snapshots are safe or verified. ``client.agent`` lists the events."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection
 

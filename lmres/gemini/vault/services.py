@@ -1,7 +1,5 @@
 """What all modules of the vault process share."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

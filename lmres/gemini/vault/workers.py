@@ -4,8 +4,6 @@ A closed socket does not prove that the worker is dead, and an open one does not
 forked (data loaders) keep the socket open. So the process itself is watched.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

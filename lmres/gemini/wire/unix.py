@@ -5,8 +5,6 @@ address, in Linux's abstract namespace, which needs no file. Any user can use su
 user at the other end.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import hashlib

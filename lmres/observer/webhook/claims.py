@@ -7,8 +7,6 @@ agent that has posted a message deletes the keys of all but the newest ``KEPT_KE
 Without the store, it is the first living agent in an order that all agents know.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

@@ -4,8 +4,6 @@ The URL is a secret, so no error repeats it or the words of the server. Redirect
 name a proxy (``https_proxy``) and certificates (``SSL_CERT_FILE``).
 """
 
-from __future__ import annotations
-
 import base64
 import http.client
 import json

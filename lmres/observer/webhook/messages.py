@@ -4,8 +4,6 @@ An incident is posted with its plan, which says what has failed and what happens
 posted by itself only if no plan follows, as for a straggler that is only reported.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """The webhook of one agent. One thread talks to the store and another to the server, so the agent waits for neither."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import logging

@@ -4,8 +4,6 @@ Slack, Mattermost and most others show ``text`` and ignore other keys, so they g
 refuses unknown keys. Discord shows ``content``, of at most 2,000 characters. Workflows of Teams show Adaptive Cards.
 """
 
-from __future__ import annotations
-
 import json
 from urllib.parse import urlsplit
 

@@ -1,7 +1,5 @@
 """Send a state through a process group."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from datetime import timedelta

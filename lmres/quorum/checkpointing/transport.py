@@ -1,7 +1,5 @@
 """What all transports can do."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Generic, TypeVar
 

@@ -1,7 +1,5 @@
 """Follow the committed epochs, and connect each beside the training."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging

@@ -12,8 +12,6 @@ only after data has arrived. Once these threads sleep, the tensors belong to the
 then live as long as the process, because its destructor would wait for the collective.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import gc

@@ -12,8 +12,6 @@ Reentrant activation checkpointing runs backwards within the backward, each with
 its callback with the last bucket, so the group does that too.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections import defaultdict

@@ -4,8 +4,6 @@ All members wait meanwhile, so each wait has a limit. A sender removes a receive
 whose program does not return from a call removes itself, if another one has the state.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

@@ -14,8 +14,6 @@ member that has not aborted yet. So a gloo group of the same members carries eve
 * *New start.* Each epoch has new communicators. If one member can not create its own, all members use gloo.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

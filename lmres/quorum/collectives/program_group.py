@@ -21,8 +21,6 @@ replica. It must come last. If another replica dies, its part may be in the resu
 another, and all ranks here must get the same.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """A connected epoch: the step after which its members enter it, and the groups that they share."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import threading

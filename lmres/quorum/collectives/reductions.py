@@ -4,8 +4,6 @@ If a replica dies meanwhile, all tensors are restored from the local values and 
 the number of living replicas at the end. So all of them get the same, whenever a replica dies.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ The ``Connector`` prepares each new epoch. Members enter it when a step is over,
 meet there. If the program waits elsewhere, a thread meets the others in its place.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging

@@ -3,8 +3,6 @@
 The README of the package has the table of transitions. Only ``Replicas`` changes the state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TypeAlias

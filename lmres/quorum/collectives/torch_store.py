@@ -1,7 +1,5 @@
 """The run's store as a ``torch.distributed.Store``, so that gloo groups need no store process of their own."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from datetime import timedelta

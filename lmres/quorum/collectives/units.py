@@ -1,7 +1,5 @@
 """The units of one process group of the program: each is finished by all living replicas, or repeated."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable, Iterator, Sequence

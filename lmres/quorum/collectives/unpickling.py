@@ -13,8 +13,6 @@ value: only a ``_Name`` stands for it. And the code of torch, NumPy and Python n
 It uses the unpickler that is written in Python, because only there the single instructions can be replaced.
 """
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import copyreg

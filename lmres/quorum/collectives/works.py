@@ -1,7 +1,5 @@
 """The works that our process groups return. Each ends with a future."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable
 from datetime import timedelta

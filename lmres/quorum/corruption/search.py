@@ -5,8 +5,6 @@ all digests and come to the same result (``vote.py``). A wrong rank reports itse
 others handle like a death. The replicas also compare their states before one of them gives its own to a newcomer.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

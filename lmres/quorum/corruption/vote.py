@@ -8,8 +8,6 @@ own, and has no effect, if
 - a rank differs again although it was removed for that, and its node cannot be the cause (``RankRemoval``).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass

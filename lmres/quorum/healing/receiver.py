@@ -4,8 +4,6 @@ The newcomer moves its loaders by each answer but the last, which may take long,
 fast, it asks for the complete state, and the others wait until it is in place.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import os

@@ -1,7 +1,5 @@
 """Hand the state of an unchanged program to new replicas (``receiver.py``), at the head of its loop."""
 
-from __future__ import annotations
-
 import json
 import logging
 from collections.abc import Callable, Sequence

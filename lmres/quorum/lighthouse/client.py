@@ -1,7 +1,5 @@
 """Ask a lighthouse for its settings, and for quorums."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

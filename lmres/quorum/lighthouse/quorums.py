@@ -4,8 +4,6 @@ A ``Manager`` reads only the settings: its replicas commit their epochs themselv
 strategy of their own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Any
 

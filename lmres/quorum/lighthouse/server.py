@@ -1,7 +1,5 @@
 """The lighthouse: the store in one thread, and in another one the quorums that its clients ask for."""
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import logging

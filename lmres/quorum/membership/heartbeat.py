@@ -4,8 +4,6 @@ Each process has a small one beside it (``heartbeat_main.py``) that sends a byte
 second. If a process ends, this one ends too, and the kernel closes its connections.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

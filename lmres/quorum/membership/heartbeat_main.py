@@ -7,8 +7,6 @@ interpreter lock, such as ``pickle.load`` of a large file, would make the proces
 It is started by path with ``python -I -S`` and imports only ``linux``, so it starts in a hundredth of a second.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import signal

@@ -4,8 +4,6 @@ ZeRO and similar methods divide the optimizer's state among all ranks. If one of
 without its part, and the parameters would silently be wrong.
 """
 
-from __future__ import annotations
-
 import functools
 from datetime import timedelta
 

@@ -8,8 +8,6 @@ The first average of a model is the mean also with DiLoCo.
 Sources: LocalSGD, arXiv 1805.09767. DiLoCo, arXiv 2311.08105.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 import torch

@@ -1,7 +1,5 @@
 """Make an unchanged worker one of the replicas, before its program begins."""
 
-from __future__ import annotations
-
 import atexit
 import functools
 import logging

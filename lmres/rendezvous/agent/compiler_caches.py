@@ -7,8 +7,6 @@ them only if it has a secret, or if its store is on the loopback address.
 All of it runs in a thread and a connection of its own. A failure costs only the time to compile.
 """
 
-from __future__ import annotations
-
 import base64
 import logging
 import shutil

@@ -9,8 +9,6 @@ name gives the old one, also on that pod. Once the ``tcp`` store has answered, i
 without losing its records, and the run then does not depend on the name service.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import random

@@ -1,7 +1,5 @@
 """What all parts of one agent share."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Collection, Mapping

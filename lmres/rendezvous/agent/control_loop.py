@@ -10,8 +10,6 @@
 If one of these threads fails, the workers are stopped and torch's main thread ends the agent (``node.py``).
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging

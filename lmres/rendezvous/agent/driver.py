@@ -8,8 +8,6 @@ An agent that joins a large run has much to read, at the same time as all others
 requests get more time with each failure, and its pauses grow further.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import random

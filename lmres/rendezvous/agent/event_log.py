@@ -5,8 +5,6 @@ events are lost. This is logged once, and training continues. A file that has re
 ``events.jsonl.1``, in place of the one before.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging

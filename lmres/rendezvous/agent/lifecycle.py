@@ -1,7 +1,5 @@
 """Where an agent is in its life, and why it must end: a signal, its own wish to leave, or an error."""
 
-from __future__ import annotations
-
 import contextlib
 import queue
 import time

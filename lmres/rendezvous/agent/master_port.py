@@ -4,8 +4,6 @@ The port stays bound until the next group forms, so that no other program gets i
 SO_REUSEADDR after it was bound, so the store of rank 0 can still bind the port.
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 

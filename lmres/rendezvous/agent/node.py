@@ -3,8 +3,6 @@
 The other threads belong to its ``ControlLoop``, from which the main thread reads their results.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import logging

@@ -10,8 +10,6 @@ and nothing is deleted:
 It goes to ``lmres-torn`` beside the folder that it was in, since a program may take any entry there for a checkpoint.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -4,8 +4,6 @@ The agents use it to save the state of all ranks at the same step. A worker read
 page. It saves its state at that boundary and reports it, or it reports why it can not.
 """
 
-from __future__ import annotations
-
 import threading
 from dataclasses import replace
 

@@ -11,8 +11,6 @@ Each connection has its own task, in one thread. Without a listener, or if this 
 dead agents are noticed when their leases expire.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

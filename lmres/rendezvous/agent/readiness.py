@@ -3,8 +3,6 @@
 The workers report what they import. This node's fork server learns it, and slot 0 publishes it for the standbys.
 """
 
-from __future__ import annotations
-
 import base64
 import functools
 import logging

@@ -1,7 +1,5 @@
 """Build the records with which an agent registers, and check whether another agent on this host is dead."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

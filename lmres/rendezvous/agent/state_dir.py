@@ -16,8 +16,6 @@ rules:
 Cleaners of temporary folders may remove the folder during a run. No recovery needs a file in it, and it is made again.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import hashlib

@@ -7,8 +7,6 @@ A vault that has died is replaced during training (``vault_supervisor.py``). The
 workers reconnect to it, and the other nodes read its port from the store (``follow``).
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging

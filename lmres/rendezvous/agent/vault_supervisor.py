@@ -5,8 +5,6 @@ protection is reported once when it begins (``gone``), and once more if the vaul
 when a new vault holds a safe state (``back``).
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Callable, Mapping

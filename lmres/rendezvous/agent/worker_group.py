@@ -11,8 +11,6 @@ decided:
 If the thread that decides dies, the workers are stopped and the agent ends.
 """
 
-from __future__ import annotations
-
 import functools
 import logging
 import math

@@ -9,8 +9,6 @@ The round itself changes nothing on the host: its ``Outcome`` has the orders (``
 ``view`` has the records of the whole run, ``own`` those of this agent's group. In ``mode: restart`` they are the same.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator
 from dataclasses import dataclass, field, replace
 from operator import attrgetter

@@ -7,8 +7,6 @@ another class raises RecordError. Nothing is unpickled or evaluated.
 A long text is *packed*: the object then has only the class and ``zlib``, the compressed text in base64.
 """
 
-from __future__ import annotations
-
 import base64
 import functools
 import json

@@ -5,8 +5,6 @@ publishes what its decision needs (``Call``). Any other agent does what at least
 has just died delays nothing. A call counts only in its generation, and only while its writer is a decider.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Turn records into the events that an agent reports."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 

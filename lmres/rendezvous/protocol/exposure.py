@@ -8,8 +8,6 @@ The rule needs no cause. What is known about the cause only does two things: it 
 if it is certain that no capture will come.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 

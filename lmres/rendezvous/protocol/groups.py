@@ -7,8 +7,6 @@ from 0, and it sees its own nodes and those without a slot. So each rule about o
 The workers commit their ``Epoch`` themselves. For the agents it is one more fact.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import replace
 

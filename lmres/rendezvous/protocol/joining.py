@@ -10,8 +10,6 @@ Each round makes one attempt.
 - An agent that was declared lost joins again under a new incarnation, but only the run that it was in.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace

@@ -6,8 +6,6 @@ could not read the store (it was stopped, or the store did not answer) does not 
 ``attended_ms`` is the clock without that time; all waits for other agents use it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field

@@ -12,8 +12,6 @@ start          begin again
 Steps are lost once, in the generation in which training goes on. Attempts that made no step lose none by themselves.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Protocol, TypeVar

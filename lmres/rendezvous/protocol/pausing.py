@@ -14,8 +14,6 @@ take part. The plan is then committed without the pause. If the reason for the p
 and each agent withdraws its report.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from lmres.gemini.protocol.limits import round_limit_s

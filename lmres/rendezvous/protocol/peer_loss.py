@@ -24,8 +24,6 @@ The ring is ordered by incarnation, which is random, so neighbours in the ring a
 are not signed. A forged one can cause a report, but the next heartbeat makes that void.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import Enum

@@ -5,8 +5,6 @@ other agent stays until the run's last plan is carried out, a standby has its sl
 store ends with it never leaves alone: it asks the run to stop, and stays until the last plan is carried out.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 from lmres.errors import ExitCode

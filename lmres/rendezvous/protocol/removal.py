@@ -11,8 +11,6 @@ agent drops them from its view. An agent that has missed one such record reads w
 only if ``Removed`` is unchanged, because the key of a removed plan is free again.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ yet, and the rules that read the record decide what it means. An *order* is carr
 owns its class. So a new detector needs one record, one rule and one handler.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from dataclasses import dataclass, field
 from typing import Any, Literal, TypeAlias, TypeVar

@@ -17,8 +17,6 @@ send a heartbeat, declare a member lost. The rules are the same for a run of any
    nothing can have been deleted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterable, Sequence
 from dataclasses import dataclass, field, is_dataclass, replace
 from typing import Literal, TypeVar

@@ -4,8 +4,6 @@
 this agent could not read the store (``LeaseTable.attended_ms``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 

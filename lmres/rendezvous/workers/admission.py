@@ -4,8 +4,6 @@ All of this runs in the thread of the monitor. It adds three messages to those t
 ``AttachedBelow``, ``Settled``, and ``ProtectionLost`` with the reason why the training is not attached.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

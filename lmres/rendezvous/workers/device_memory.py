@@ -8,8 +8,6 @@ NVML may block for ever on a broken GPU. So a separate thread makes all calls, a
 Without NVML nothing is waited for.
 """
 
-from __future__ import annotations
-
 import logging
 import queue
 import threading

@@ -4,8 +4,6 @@ Any thread may call any method, and none raises because of the guardian. If the 
 three times. After that the run continues without it. The log says so each time.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

@@ -16,8 +16,6 @@ It is started by path with ``python -I -S`` and imports only ``proctree`` and wh
 package. So it needs only about 10 MB. It ignores the terminal's and the job's signals to stop.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import signal

@@ -1,7 +1,5 @@
 """Read what a worker printed last: from torchrun's files, if it writes any, and from ``bootstrap.last_words``."""
 
-from __future__ import annotations
-
 import os
 import re
 import weakref

@@ -15,8 +15,6 @@ The process may be a wrapper, and the training one of its descendants (``wrapped
 torch has started, and ``training_pid`` the one that trains. The failure of either is the exit status.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import math

@@ -16,8 +16,6 @@ The guardian imports this file and must stay small. So the file uses only module
 dataclasses, no typing, and no psutil, which alone would double the guardian's size.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import signal

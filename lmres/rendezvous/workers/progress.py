@@ -11,8 +11,6 @@ it, because access to a truncated mapping would kill the agent with SIGBUS. It r
 that changed between the two reads.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

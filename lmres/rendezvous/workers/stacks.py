@@ -6,8 +6,6 @@ the signal and the file's descriptor. Before each signal, this module checks tha
 handler the signal would kill the process, and the descriptor may refer to another file by now.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import re

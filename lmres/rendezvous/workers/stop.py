@@ -23,8 +23,6 @@ A checkpoint may have several files, and a rename after them. So a worker that h
 loads a batch or waits for other ranks, but for at most ``BETWEEN_FILES_NS``. A worker that hangs is not waited for.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

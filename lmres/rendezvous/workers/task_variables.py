@@ -6,8 +6,6 @@ take a wrong rank. So they are replaced, for each start of the workers.
 A program for plain ``python`` may switch to DDP if it finds a rank. So a worker that is *alone* gets none.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from lmres.link.environment import ALONE_VARIABLE

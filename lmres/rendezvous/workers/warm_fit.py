@@ -8,8 +8,6 @@
 4. No imported file has changed, and the program's folder has no module that would be imported instead.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Collection, Iterable, Mapping, Sequence

@@ -12,8 +12,6 @@ when it imports torch, and gets the worker's report channel and progress page. R
    an exit code or a signal before the training counts only if the wrapper ends and no other process has asked.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -13,8 +13,6 @@ Ranks issue collectives in one order. So the earliest one that some member has n
 members, and the missing member neither waits nor is ahead of anyone.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from lmres.scout.hangs.wait_graph import GroupProgress, Rank, WaitGraph, activity_text, rank_ranges, seconds

@@ -45,8 +45,6 @@ its process state is used. Sources: PyTorch's Flight Recorder (wait-for over seq
 among peers as in arXiv 2608.11034.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace

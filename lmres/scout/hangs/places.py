@@ -4,8 +4,6 @@ All frames must be at lines that make a call in each step. The innermost one may
 each step calls, because a call that blocks often takes another branch. The standard library's waits are no frames.
 """
 
-from __future__ import annotations
-
 import re
 import zlib
 from collections.abc import Collection, Iterable, Sequence

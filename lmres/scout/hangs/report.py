@@ -4,8 +4,6 @@ An agent observes its workers from outside: their progress pages, ``/proc``, and
 writes. Nothing here is sent while training makes progress.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal, get_args
 

@@ -26,8 +26,6 @@ Time in which the agent itself did not run is not counted: a host that slept is 
 caller's monotonic clock.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal
 

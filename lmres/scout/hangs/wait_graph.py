@@ -1,7 +1,5 @@
 """Arrange the agents' reports for localization: ranks, their process groups, and the words that describe them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property

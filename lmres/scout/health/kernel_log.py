@@ -9,8 +9,6 @@ Sources: the column "Resolution Bucket (Immediate Action)" of
 https://docs.nvidia.com/deploy/xid-errors/analyzing-xid-catalog.html as of October 2025, and NVML's recovery actions.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable
 from typing import Literal

@@ -5,8 +5,6 @@ size. A host is at fault if its product is wrong, or if both of its links fail o
 does well with another host. If the whole network is down, no host is at fault.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 

@@ -6,8 +6,6 @@ Without ``NCCL_IB_HCA`` it is not known which ports carry the training, and whic
 ports do not count. A storage port may be as fast as the others, so a port must stay down, or fail a second time.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -12,8 +12,6 @@ memory while workers run, or a clock jump only produce a warning. Limits in perc
 of 2 TB is still plenty.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from typing import Literal

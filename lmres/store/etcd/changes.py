@@ -17,8 +17,6 @@ than a range would have.
 Source: etcd documentation, "etcd API guarantees" (watch APIs); etcd's issue 15220 for the progress.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import deque
 from collections.abc import Callable

@@ -6,8 +6,6 @@ A host that comes back has lost its member's data. It must not take part again u
 have forgotten what it has voted for (Raft, section 5.2). So the old member is removed and a new one is added.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from urllib.parse import urlsplit

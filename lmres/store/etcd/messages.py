@@ -6,8 +6,6 @@ Replies are not trusted: msgspec checks each field.
 Source: etcd documentation, "Why gRPC gateway"; ``rpc.proto`` and ``rpctypes/error.go`` of etcd 3.4 to 3.6.
 """
 
-from __future__ import annotations
-
 from typing import TypeVar
 
 import msgspec

@@ -16,8 +16,6 @@ This class is not thread-safe; its owner must serialize the calls.
 Source of the semantics: etcd v3 API, KV.Txn and RangeRequest.min_mod_revision.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections import deque
 from collections.abc import Iterator

@@ -15,8 +15,6 @@ Rules:
 5. If the run has a secret, only clients that know it are served.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

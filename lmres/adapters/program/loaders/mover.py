@@ -14,8 +14,6 @@ a stream that cannot be seen into, without a state  it is read up to its place
 A stream is also read up to its place if its state lacks its shuffle buffer, or if another way has proved wrong.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

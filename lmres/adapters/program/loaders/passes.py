@@ -4,8 +4,6 @@ The order of a pass depends on the random generators and on the sampler at its b
 each pass, and a batch costs only a count.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import threading

@@ -5,8 +5,6 @@ another process. Only the outermost ones count, which the program's variables an
 its place at the first forward after it was made, and the count begins there.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import queue

@@ -1,7 +1,5 @@
 """Read and load the state that a stream keeps by itself, with ``state_dict`` and ``load_state_dict``."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from typing import Any

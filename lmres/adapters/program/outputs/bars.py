@@ -3,8 +3,6 @@
 The bars are not restored, but the program's variables with these numbers are. Such a number stands for the newest task.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable
 from typing import Any

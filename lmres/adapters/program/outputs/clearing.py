@@ -9,8 +9,6 @@ another folder there.
 others refuse to start beside them. Only looking for such a file fails; a program that knows its name can still open it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import functools

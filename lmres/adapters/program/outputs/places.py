@@ -12,8 +12,6 @@ goes on, and logs get their earlier lines. The old files are only read.
 3. A place that a loop has written is no new one: ``step-80`` must not get the files of ``step-10``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import difflib
 import fcntl

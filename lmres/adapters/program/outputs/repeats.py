@@ -4,8 +4,6 @@ Most writes replace what is there. But a file cannot be removed twice, and a fol
 Such an error would come again after each restore. Each path is excused once.
 """
 
-from __future__ import annotations
-
 import errno
 import functools
 import os

@@ -10,8 +10,6 @@ purges. It does not purge if that would hide an event of its set-up, or of anoth
 rank or run. In doubt an event stays.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import socket

@@ -4,8 +4,6 @@ The id is kept in the snapshot, by the statement that began the run. Only the fi
 loop that begins a run for each fold keeps doing that.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

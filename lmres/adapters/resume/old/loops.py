@@ -4,8 +4,6 @@ Such a snapshot has the targets of the program's own ``for`` loops among its pla
 of a data loader. Only the batches that the program holds are fetched, unless a stream or a worker must catch up.
 """
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import copy

@@ -12,8 +12,6 @@ path                       place
 A path comes from a file. So it reaches only what the program holds, and no property runs for it.
 """
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import copy

@@ -4,8 +4,6 @@ The back ends raise what they like. s3fs even raises FileNotFoundError for a buc
 a failure comes from the status and the code of the service's answer, wherever they are in the chain of causes.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -4,8 +4,6 @@ One connection carries only some tens of megabytes a second, so the rate depends
 begins small and follows the store: on a slow link many parts would all end late, and time out together.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

@@ -1,7 +1,5 @@
 """Threads for requests. Unlike those of an executor, they never keep a process from ending."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Callable, Iterable

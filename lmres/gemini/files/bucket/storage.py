@@ -6,8 +6,6 @@
 4. When the store has failed a request in spite of all tries, this look asks it nothing more.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import functools

@@ -4,8 +4,6 @@ The needs are learned from the announcements. Each rank needs a buffer for its o
 no local rank has it, and one for all ranks that have it in common. Buffers come from the ``allocator`` and are reused.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass

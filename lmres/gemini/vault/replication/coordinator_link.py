@@ -5,8 +5,6 @@ a lost connection or a new coordinator costs only time. While the coordinator ca
 no buffer is granted. Training continues.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace

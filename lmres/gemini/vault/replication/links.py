@@ -3,8 +3,6 @@
 A dead host does not close its connections. So each side sends at least one message every second.
 """
 
-from __future__ import annotations
-
 import math
 import socket
 from collections.abc import Callable

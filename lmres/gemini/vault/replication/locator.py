@@ -1,7 +1,5 @@
 """Ask vaults over their control ports, and find out which of them have which parts."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Iterable

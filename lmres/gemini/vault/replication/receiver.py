@@ -14,8 +14,6 @@ Rules:
 5. Copies of a group of another size are kept apart from those of the same rank number.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field, replace

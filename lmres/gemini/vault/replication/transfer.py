@@ -12,8 +12,6 @@ Rules:
 5. A vault may serve at a second address, in a network for copies. If that fails twice, the client takes the first one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

@@ -9,8 +9,6 @@
 Without a policy, or with ``detection.enabled: false``, all methods do nothing.
 """
 
-from __future__ import annotations
-
 import logging
 import queue
 from collections.abc import Mapping

@@ -15,8 +15,6 @@ handler in C runs in the worker. Rules:
    next generation gets a new thread.
 """
 
-from __future__ import annotations
-
 import logging
 import signal
 import threading

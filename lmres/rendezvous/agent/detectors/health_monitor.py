@@ -15,8 +15,6 @@ A node that fails with a slot reports that as evidence, and does not become read
 and the run can not do without it, its workers try again: the link may be back by then.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import threading

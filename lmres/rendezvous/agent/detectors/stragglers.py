@@ -9,8 +9,6 @@ epoch, and work for some of them: one sends its state, another takes it. So the 
 Earlier windows still do, or a replica that fails again and again would hide a slow one.
 """
 
-from __future__ import annotations
-
 import logging
 import socket
 import struct

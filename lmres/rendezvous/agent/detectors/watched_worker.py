@@ -1,7 +1,5 @@
 """One worker as the watch sees it: its state, its progress, and how long it has made none."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from lmres.gemini.protocol.limits import round_limit_s

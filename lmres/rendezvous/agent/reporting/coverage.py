@@ -4,8 +4,6 @@ Each end of protection gives one event and one log line. If the worker or the va
 for ``lmres status``. The control thread, the monitor of the workers and the thread of the vault all call this.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Mapping

@@ -6,8 +6,6 @@ called a recovery. Only where steps can not be seen at all is the start of the w
 The control thread calls this after each round, and the monitor of the workers with each of their messages.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from dataclasses import replace

@@ -7,8 +7,6 @@ The log says whether the run is protected, what happened, and what a person must
 has at most four lines, and a recovery five, however many workers there are. All else is at ``debug``.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Mapping

@@ -10,8 +10,6 @@ An error of a GPU that may be the program's or the hardware's (``unclear`` in ``
 node only while no other node has such errors too. If it comes at the same step on a second node, it is the program's.
 """
 
-from __future__ import annotations
-
 import re
 import signal
 from dataclasses import dataclass, replace

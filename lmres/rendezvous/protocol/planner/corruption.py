@@ -17,8 +17,6 @@ wrong. If the part passes twice (``cleared``), the node that was replaced is wro
 are only events.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal

@@ -16,8 +16,6 @@ A broken connection alone blames no node, nor the program (``network.py``).
 These are the rules for one group of workers. In ``mode: quorum`` they apply to each replica (``replicas.py``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 

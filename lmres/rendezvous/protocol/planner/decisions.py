@@ -1,7 +1,5 @@
 """What a decision takes (``Facts``) and what it returns (``Decision``). The rules are in ``decide.py``."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import TypeAlias

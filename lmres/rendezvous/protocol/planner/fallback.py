@@ -24,8 +24,6 @@ a lost host, a stopped process) blame neither the program nor the resume, unless
 does, nor does the network (``network.py``).
 """
 
-from __future__ import annotations
-
 import signal
 from dataclasses import dataclass, replace
 

@@ -10,8 +10,6 @@
 A node's wait doubles with each attempt that was declined or did not last, so a flapping host causes few restarts.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import replace

@@ -9,8 +9,6 @@ a hang if NCCL's watchdog is quicker than the alarm.
 Agents have ``INSPECT_MS`` to report. The ranks of an agent that does not report count as unheard.
 """
 
-from __future__ import annotations
-
 import signal
 
 from lmres.rendezvous.protocol.plan import Cause, Plan

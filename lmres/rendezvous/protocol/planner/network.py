@@ -8,8 +8,6 @@ If two failures in a row name no host, the plan has ``checks_hosts``: before the
 in pairs (``lmres.scout.health.pairs``). A host that fails reports that as evidence, and the next plan replaces it.
 """
 
-from __future__ import annotations
-
 from lmres.rendezvous.protocol.plan import Cause, Outage, Plan, Streak
 from lmres.rendezvous.protocol.planner import blame, hang_reports
 from lmres.rendezvous.protocol.records import Done

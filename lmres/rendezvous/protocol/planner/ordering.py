@@ -5,8 +5,6 @@ the scheduler's index of the host. Nodes without such a number follow, by host n
 Agents of one host keep the order in which they have registered.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 

@@ -3,8 +3,6 @@
 What a recovery is about was found by ``decide``; nothing is decided here but how long to wait for more evidence.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping
 from dataclasses import dataclass, replace

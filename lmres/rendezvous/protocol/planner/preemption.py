@@ -17,8 +17,6 @@ In a container the store ends with the agent that started it. No standby can hel
 the whole run to stop (``StopRequest``). The same parts follow, and the exit code asks for a new start of the job.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace

@@ -13,8 +13,6 @@ and has a ``Doubt`` about all states after the step. Later plans inherit it. A n
 slot 0 marks the files of these states as banned (``gemini.vault.persisting``).
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import TypeVar
 

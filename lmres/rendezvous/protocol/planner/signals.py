@@ -7,8 +7,6 @@ on. If the signal ends a worker, that is a failure like any other, and it costs 
 The signals of a node that was told to end are not delivered that way: its workers get them when they are stopped.
 """
 
-from __future__ import annotations
-
 from lmres.rendezvous.protocol import pausing
 from lmres.rendezvous.protocol.groups import group_views
 from lmres.rendezvous.protocol.plan import Plan

@@ -1,7 +1,5 @@
 """Find the slots that their nodes can not or should not keep, and the standbys that take them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field, replace

@@ -11,8 +11,6 @@ A card that has fallen off the bus often gives only "Unknown Error". That counts
 that this card has never given.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Mapping

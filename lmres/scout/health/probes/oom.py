@@ -6,8 +6,6 @@ process. The host's counter (``/proc/vmstat``) is used only if neither of the tw
 rises if the host itself ran out of memory: the group's limit is the reason only if that limit was hit.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from pathlib import Path

@@ -4,8 +4,6 @@ It exchanges lines of JSON with its parent over a socket: ``{"set": {KEY: VALUE}
 backend puts into its store, and at last ``{"devices": N}``, ``{"seconds": S}`` or ``{"error": TEXT}``.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import os

@@ -4,8 +4,6 @@ Each reader returns a record of ``lmres.scout.health.rules``. If it cannot read,
 reason, and its check is skipped.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator, Mapping

@@ -4,8 +4,6 @@ The owner publishes ``record`` and passes the records of the partners to ``see``
 records too, so the check opens no port of its own. Each try is a process (``pair_process.py``) with a time limit.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import json

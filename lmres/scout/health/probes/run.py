@@ -4,8 +4,6 @@ Checks that may block (a dead file system, a driver that does not answer, the si
 threads. While one blocks, it is skipped and the others continue.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Mapping

@@ -5,8 +5,6 @@ with all its descendants when it takes too long or when the agent ends. Descenda
 found by a mark in their environment. If the command cannot run, this says nothing about the host.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -7,8 +7,6 @@ Some schedulers send SIGTERM to every process of a job. The agents still need th
 this signal. So a member that was ended by a signal starts again with its data, which a killed process does not lose.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import shutil

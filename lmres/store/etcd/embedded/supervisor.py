@@ -4,8 +4,6 @@ This happens only if no etcd listens at the endpoints when the agent starts, or 
 same way. The agent looks until it has connected, and then a thread does. ``members`` decides, this module acts.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import logging
