@@ -344,6 +344,9 @@ class Policy(Section):
     def problems(self) -> Iterator[tuple[str, str]]:
         if self.recovery.on_spike == "skip" and self.mode == "quorum":
             yield "recovery.on_spike", "found skip; allowed with mode: quorum: report, since replicas do not go back"
+        for name in ("on_nonfinite", "on_spike"):
+            if getattr(self.recovery, name) == "skip" and not self.checkpoint.enabled:
+                yield f"recovery.{name}", "found skip, which needs snapshots; remove it, or checkpoint.enabled: false"
 
 
 def parse_policy(text: str, *, source: str) -> Policy:

@@ -5,7 +5,9 @@ import pytest
 from tests.contract.resume_kit import Start
 
 
-@pytest.mark.parametrize("kind", ["accumulated", "closure", "together", "in_turn", "in_backward", "compiled"])
+@pytest.mark.parametrize(
+    "kind", ["accumulated", "closure", "together", "in_turn", "in_backward", "compiled", "by_hand"]
+)
 def test_the_steps_are_left_out(program: Start, kind: str) -> None:
     trial = program("skipped.py", kind)
     expected = trial.live("clean", "clean", arguments=[kind, "1", "4", "5"])

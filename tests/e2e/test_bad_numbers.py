@@ -92,6 +92,8 @@ def test_a_batch_that_always_gives_nan_ends_the_run_and_a_job_with_skip_goes_on(
     [
         pytest.param(("--fsdp",), "", id="fsdp2"),
         pytest.param((), "mode: quorum\n", id="quorum"),
+        pytest.param(("--mask", "--raises"), "", id="a mask, and an exception"),
+        pytest.param(("--mends", "skip", "--rank", "0"), "", id="running variance"),
         pytest.param(("--gradient", "1e25"), "", id="infinite moment"),
         pytest.param(("--gradient", "nan", "--rare"), "checkpoint: {interval_steps: 15}\n", id="rare value"),
     ],
@@ -126,6 +128,15 @@ def test_a_program_that_deals_with_nan_is_left_alone(tmp_path: Path, how: str) -
         run.cluster.form("a", "b")
         run.assert_bitwise()
         assert not plans(run) and not run.cluster.all_events("fault_detected"), run.logs()
+
+
+def test_a_scaler_that_skips_every_step_is_reported(tmp_path: Path) -> None:
+    program = (PROGRAM, "--nan", *map(str, range(10, 131)), "--steps", "130", "--mends", "scaler", "--in-loss")
+    with running(tmp_path, *program, **{**QUICK, "env": {"STEP_S": "0.01"}}) as run:
+        nodes = run.cluster.form("a", "b")
+        assert [node.wait_exit() for node in nodes] == [0, 0] and not plans(run), run.logs()
+        (fault,) = nodes[1].events("fault_detected")
+        assert "not been finite since step 10" in fault["detail"]
 
 
 def test_a_rollback_by_hand_leaves_out_updates(tmp_path: Path) -> None:

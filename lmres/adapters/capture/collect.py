@@ -246,7 +246,7 @@ class _Fixed:
 
     def _parameter(self, name: str, tensor: torch.Tensor, where: str) -> str:
         if id(tensor) not in self._by_parameter:
-            self._by_parameter[id(tensor)] = item = self.shared.put(name, tensor, where, parameter=True)
+            self._by_parameter[id(tensor)] = item = self.shared.put(name, tensor, where, parameter=tensor.requires_grad)
             self.parameters.append((item, tensor))
         return self._by_parameter[id(tensor)]
 

@@ -21,6 +21,11 @@ TENSORS, ELEMENTS = 4, 64
 """The sample. Neighbouring elements of few tensors take one quick operation."""
 
 
+def _variances(root: torch.nn.Module) -> list[tuple[str, torch.Tensor]]:
+    buffers = named_tensors(framework_of(root).inner(root), {})[1].items()
+    return [(name, each) for name, each in buffers if name.endswith("running_var") and type(each) is torch.Tensor]
+
+
 class Readings:
     """Hands each value to its function when it has arrived, in the order in which they were asked for."""
 
@@ -30,6 +35,8 @@ class Readings:
         self._sample: list[tuple[torch.Tensor, int, torch.Tensor]] = []
         """Each sampled parameter, its address, and the view of its elements."""
         self._before: list[float] = []
+        self._variances: list[torch.Tensor] = []
+        """One running variance of each model. A batch with NaN ruins it, even if the program skips the update."""
 
     def read_loss(self, tensor: torch.Tensor, then: Callable[[float], None]) -> None:
         """Read a scalar from which a backward begins, without the factor of a gradient scaler."""
@@ -48,9 +55,8 @@ class Readings:
             if not self._sample or any(part.data_ptr() != address for part, address, _ in self._sample):
                 self._choose()
             views = [view for _, _, view in self._sample]
-            self._read(
-                torch.cat(views) if views else torch.zeros(1, device="cpu"), functools.partial(self._moved, then)
-            )
+            values = torch.cat(self._variances + views) if views else torch.zeros(1, device="cpu")
+            self._read(values, functools.partial(self._moved, then, len(self._variances)))
 
     def poll(self, *, waits: bool = False) -> None:
         while self._waiting and (waits or not isinstance(first := self._waiting[0][0], Arriving) or first.is_there):
@@ -59,26 +65,32 @@ class Readings:
 
     def forget(self) -> None:
         """Release the program's tensors. Any thread may call it."""
-        self._sample, self._before = [], []
+        self._sample, self._before, self._variances = [], [], []
 
     def first_not_finite(self, *, states: bool) -> str:
-        """Name the first parameter that is not finite, else with ``states`` the first tensor of an optimizer, else
-        nothing. It reads them all, and waits."""
+        """Name the first trained parameter that is not finite, else nothing. ``states``: frozen ones and the state of
+        the optimizers count too. It reads them all, and waits."""
         with quiet():
-            parts = ((f"the parameter {name}", part) for name, _, part in self._parameters())
-            found = itertools.chain(parts, self._states() if states else ())
+            parts = ((name, part) for name, tensor, part in self._parameters() if states or tensor.requires_grad)
+            found = itertools.chain(((f"the parameter {n}", p) for n, p in parts), self._states() if states else ())
             return next((name for name, part in found if not is_finite(part)), "")
+
+    def first_ruined_variance(self) -> str:
+        with quiet():
+            found = (pair for root in self._objects.roots for pair in _variances(root))
+            return next((f"the buffer {name}" for name, each in found if scalar(each.isnan().any())), "")
 
     def _read(self, tensor: torch.Tensor, then: Callable[[torch.Tensor], None]) -> None:
         self._waiting.append((Arriving(tensor) if tensor.is_cuda else tensor, then))
         self.poll()
 
-    def _moved(self, then: Callable[[float], None], values: torch.Tensor) -> None:
-        before, now = self._before, values.tolist()
+    def _moved(self, then: Callable[[float], None], variances: int, values: torch.Tensor) -> None:
+        read = values.tolist()
+        before, now = self._before, read[variances:]
         self._before, distance = now, math.dist(before if len(before) == len(now) else now, now)
         if not math.isfinite(distance):
             distance = 0.0 if all(map(math.isfinite, now)) else math.nan
-        then(distance / math.sqrt(len(now)))
+        then(math.nan if any(map(math.isnan, read[:variances])) else distance / math.sqrt(len(now)))
 
     def _choose(self) -> None:
         parts = [part for _, tensor, part in self._parameters() if tensor.requires_grad and part.is_floating_point()]
@@ -86,6 +98,8 @@ class Readings:
         parts = [part for part in parts if part.device == parts[0].device]
         chosen = parts[:: -max(1, len(parts) // TENSORS)][:TENSORS]  # from the end: most rows of an embedding rest
         self._sample = [(part, part.data_ptr(), part.view(-1)[part.numel() // 2 :][:ELEMENTS]) for part in chosen]
+        last = (each for root in self._objects.roots for _, each in _variances(root)[-1:])
+        self._variances = [each[:1] for each in last if chosen and each.device == chosen[0].device]
 
     def _states(self) -> Iterator[tuple[str, torch.Tensor]]:
         """An infinite moment of Adam stays so, and its parameter never moves again."""

@@ -2,7 +2,8 @@
 
 A loss or a sampled parameter that is not finite raises only a *suspicion*. The program may deal with it: skip the
 batch, or load a checkpoint. All parameters are checked if the suspicion lasts or the program ends, and before each
-save. Only one that is still not finite is damage. So is an optimizer's state, if a snapshot has shown it finite.
+save. Only one that is still not finite is damage. So is an optimizer's state that has once been finite, and NaN in
+the running variance of a normalization.
 
 The steps up to a trouble are repeated *carefully*: everything is checked after each, which gives the exact step.
 
@@ -30,6 +31,8 @@ PATIENCE_STEPS, PATIENCE_S, LEAST_STEPS = 25, 60.0, 2
 """A program has so many steps to mend its parameters. After that time, the least number will do."""
 HUGE, DOUBTED_STEPS = 100, 8
 """After an update so many times larger than any before, NaN may follow. No snapshot is kept for so many steps."""
+IDLE_STEPS = 100
+"""So many steps in a row without a finite loss are reported, although they have damaged nothing."""
 MAX_LOSSES, LOSSES_EVERY_S = 256, 1.0
 JUDGE = "the level of the loss"
 """A key of ``learned``."""
@@ -61,9 +64,9 @@ class NumberWatch:
         self._suspicion: _Suspicion | None = None
         self._loss: float | None = None  # the sum since the last update
         self._has_backward = self._has_loss = self._has_bad_loss = self._has_asked = self._began_infinite = False
-        self._has_looked = self._has_warned = False
+        self._has_looked = self._has_warned = self._has_bad_sample = False
         self._judged_from = 0
-        self._backward = self._updates = self._checked = 0
+        self._backward = self._updates = self._checked = self._bad_steps = 0
         self._finite_at = settings.resume_step  # the last step with a snapshot
         self._was_all_finite = settings.resume_step > 0
         self._top_update, self._doubted = 0.0, range(0)
@@ -107,16 +110,17 @@ class NumberWatch:
 
     def updated(self, step: int, optimizer: torch.optim.Optimizer | None, *, is_new: bool) -> None:
         """Handle the end of an optimizer's step. ``is_new``: no other optimizer has made this step before."""
+        made = step - (optimizer is None)  # without an optimizer, the update follows only now
         if is_new or self._has_backward:
             if not is_new:  # of models that play against each other, no loss has to fall
                 self._judged_from = step + spikes.PATIENCE
             rate = optimizer.param_groups[0].get("lr") if optimizer is not None and optimizer.param_groups else None
             rate = float(rate) if isinstance(rate, (int, float)) else 0.0
-            self.readings.read_update(functools.partial(self._saw_update, step, rate, is_new))
+            self.readings.read_update(functools.partial(self._saw_update, step, made, rate, is_new))
         self._has_backward = False
-        if self._is_careful(step):
+        if self._is_careful(made):
             self.readings.poll(waits=True)
-            self._suspicion = _Suspicion(step - 1, self._backward, step, step=step)
+            self._suspicion = _Suspicion(made - 1, self._backward - (step - made), step, step=made)
             self.check()
 
     def before_save(self) -> None:
@@ -133,7 +137,8 @@ class NumberWatch:
         suspicion, self._suspicion = self._suspicion, None
         if suspicion is None:
             return
-        if not (name := self.readings.first_not_finite(states=self._was_all_finite)):
+        name = self.readings.first_not_finite(states=self._was_all_finite) or self.readings.first_ruined_variance()
+        if not name:
             self._was_all_finite &= not suspicion.is_sure  # the next snapshot tells
             return
         if self._began_infinite and not self._has_bad_loss:
@@ -146,13 +151,14 @@ class NumberWatch:
         self.found = BadNumbers(Trouble(kind="nonfinite", since=suspicion.since, step=step), detail, named, True)
 
     def is_finite(self, copied: CopyResult) -> bool:
-        """Return whether the parameters of a snapshot are finite, and the optimizers' state if it has ever been."""
+        """Return whether everything in a snapshot is finite that has to be."""
+        self.readings.poll()
         self._was_all_finite |= copied.all_finite
-        return copied.all_finite if self.acts and self._was_all_finite else copied.finite
+        is_damaged = self._has_bad_sample or (self._was_all_finite and not copied.all_finite)
+        return copied.finite and not (self.acts and is_damaged)
 
     def accepts(self, step: int, *, finite: bool) -> bool:
         """Learn from the snapshot of a step, and return whether the run could go on from it."""
-        self.readings.poll()
         if not finite and self.acts:
             suspicion = self._suspect(self._finite_at)
             if not suspicion.step:
@@ -180,12 +186,17 @@ class NumberWatch:
             ranks.note_bad_loss(steps)
             self._suspect(steps - 1)  # the update before may have caused it
 
-    def _saw_update(self, step: int, rate: float, is_new: bool, update: float) -> None:
+    def _saw_update(self, step: int, made: int, rate: float, is_new: bool, update: float) -> None:
         loss, self._loss = self._loss, None
         is_finite = loss is not None and math.isfinite(loss) and math.isfinite(update)
-        if math.isnan(update) and self.acts:
+        self._has_bad_sample = math.isnan(update)
+        self._bad_steps = self._bad_steps + is_new if loss is not None and not math.isfinite(loss) else 0
+        if self._bad_steps == IDLE_STEPS and self.acts:
+            detail = f"the loss has not been finite since step {step - IDLE_STEPS + 1}, and the program learns nothing"
+            self._warn(Trouble(kind="nonfinite", since=step - IDLE_STEPS, step=step - IDLE_STEPS + 1), detail)
+        if self._has_bad_sample and self.acts:
             suspicion = self._suspect(step - 2)  # an optimizer may update copies of the parameters
-            suspicion.step = suspicion.step or step
+            suspicion.step = suspicion.step or made
         elif is_finite and self._suspicion is not None and not self._suspicion.is_sure:
             self._suspicion = None
         if update > HUGE * self._top_update > 0 and self._updates > DOUBTED_STEPS:
@@ -206,14 +217,18 @@ class NumberWatch:
             self._answer(judge, judge.add(step, loss, update, rate))
         elif self._settings.on_spike == "skip" and self._suspicion is not None and self._suspicion.step == step:
             self._answer(judge, judge.blown_up(step))
-        if update > 0 and step in self._engine.skips and step - 1 in self._engine.skips and not self._has_warned:
-            self._has_warned = True
+        if update > 0 and step in self._engine.skips and step - 1 in self._engine.skips:
             detail = f"step {step} is left out, but the program has changed parameters outside an optimizer of torch"
-            self._report.send(BadNumbers(Trouble(kind="spike", since=step - 1, step=step, until=step), detail))
+            self._warn(Trouble(kind="spike", since=step - 1, step=step, until=step), detail)
         is_due = len(self._losses) >= MAX_LOSSES or time.monotonic() > self._sent_s + LOSSES_EVERY_S
         if is_due or self.found or (self._suspicion is not None and self._suspicion.step == step):
             self._report.send(Losses(step, tuple(self._losses), min(update, 1e18) if math.isfinite(update) else None))
             self._losses, self._sent_s = [], time.monotonic()
+
+    def _warn(self, trouble: Trouble, detail: str) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            self._report.send(BadNumbers(trouble, f"{detail}. Training goes on"))
 
     def _answer(self, judge: spikes.SpikeJudge, high: spikes.HighLoss | None) -> None:
         if high is None:
@@ -226,7 +241,6 @@ class NumberWatch:
             self.found = BadNumbers(trouble, detail, (), True)
         elif judge.is_news(high):
             detail += ". It has jumped once and falls since, as after a change of the data" * (high.kind == "shift")
-            advice = (
-                f"To undo it: lmres rollback STEP --skip N, with a STEP up to {since} and N = {trouble.until} - STEP"
-            )
+            end = trouble.until if high.kind == "spike" else "the last step of the bad data"
+            advice = f"To undo it: lmres rollback STEP --skip N, with a STEP up to {since} and STEP + N = {end}"
             self._report.send(BadNumbers(trouble, f"{detail}. Training goes on. {advice}"))

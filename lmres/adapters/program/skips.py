@@ -32,9 +32,14 @@ class SkippedSteps:
                             self._kept[module, name] = buffer.clone()
 
     def stepped(self, step: int) -> None:
-        """Put the buffers back if this step is skipped. One that has grown is a cache, and stays."""
+        """Put the buffers back if this step is skipped. One that has grown is a cache, and stays. A program without an
+        optimizer is about to apply its gradients, so they become zero."""
         kept, self._kept = self._kept, {}
         with quiet():
+            if step in self and not self._objects.optimizers:
+                for each in self._objects.parameters(self._objects.modules()):
+                    if each.grad is not None:
+                        each.grad.zero_()
             for (module, name), values in kept.items() if step in self else ():
                 if (buffer := module._buffers.get(name)) is not None and buffer.shape == values.shape:
                     buffer.data.copy_(values)  # a graph that still needs it must not see a change

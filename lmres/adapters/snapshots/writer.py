@@ -244,6 +244,7 @@ class SnapshotWriter:
                 self._schedule.left_out(step)  # an extra step would be no better
             if not finite and not capture.is_withdrawn:
                 self.nonfinite_step = step
+            if not finite and not capture.is_withdrawn and not copied.all_finite:  # else replicas may differ rightly
                 self.vault.report(StepNotFinite(step, layout=capture.equals, trains_on=not numbers.acts))
                 if not numbers.acts:
                     self._report.nonfinite(step)

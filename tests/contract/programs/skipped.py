@@ -1,6 +1,7 @@
 """Ways to make a step: ``skipped.py KIND [STEP...]``. In the given steps it makes no update and keeps its buffers."""
 
 import sys
+from types import SimpleNamespace
 
 import torch
 from common import FEATURES, finish, net
@@ -10,8 +11,12 @@ kind, left_out = sys.argv[1], set(map(int, sys.argv[2:]))
 torch.manual_seed(0)
 model, critic = net(dropout=0.0), nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4))
 first, *rest = model.parameters()
-optimizer = (torch.optim.LBFGS if kind == "closure" else torch.optim.Adam)(rest, lr=0.01)
-other = torch.optim.SGD([first, *critic.parameters()], lr=0.01, momentum=0.9)
+if kind == "by_hand":
+    optimizer = SimpleNamespace(step=lambda: [each.data.add_(each.grad, alpha=-0.01) for each in rest])
+    other = SimpleNamespace(state={}, param_groups=[])
+else:
+    optimizer = (torch.optim.LBFGS if kind == "closure" else torch.optim.Adam)(rest, lr=0.01)
+    other = torch.optim.SGD([first, *critic.parameters()], lr=0.01, momentum=0.9)
 if kind == "in_backward":
     for parameter in rest:
         own = torch.optim.Adam([parameter], lr=0.01)

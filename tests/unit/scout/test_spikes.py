@@ -74,9 +74,28 @@ def test_harder_data_is_told_once_and_is_no_spike(seed):
     assert [each.kind for each in told] == ["shift"]
 
 
+RESTLESS = {
+    "a new target network every 50 steps": lambda at: min(0.3 + at / 400, 1) * (1 + 3 * 0.95 ** (at % 50)),
+    "a new rollout every 16 steps": lambda at: random.Random(at // 16).uniform(20, 25 + at / 20),
+    "a new task every 300 steps": lambda at: 0.04 + 1.5 * 0.92 ** (at % 300) + 0.005 * (at > 300),
+}
+
+
+@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("name", RESTLESS)
+def test_a_loss_that_jumps_again_and_again_has_no_spike(name, seed):
+    assert [each.kind for each in judged(RESTLESS[name], seed=seed, steps=2000)] in ([], ["shift"])
+
+
 def test_the_same_jump_is_a_spike_after_a_wild_update():
     (found,) = judged(after(200, lambda at: 3.5), update=lambda step: 50.0 if step == 199 else 1.0)
     assert (found.kind, found.step) == ("spike", 199)
+
+
+def test_a_rate_far_above_any_before_is_no_warm_restart():
+    rate = lambda at: 10.0 if 200 <= at < 220 else 0.1 - at / 20_000  # noqa: E731
+    (found,) = judged(after(200, SPIKES["a divergence"][0]), rate=rate)
+    assert found.kind == "spike"
 
 
 def test_nan_belongs_to_a_spike_only_if_the_loss_was_high_before():

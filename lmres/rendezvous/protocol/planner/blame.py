@@ -99,6 +99,7 @@ def first_cause(found: list[FaultWitness]) -> FaultWitness | None:
         return None
     if any(device_source(w.cause) in ("hardware", "program") for w in found):  # that explains the unclear errors
         found = [w for w in found if device_source(w.cause) != "unclear"]
+    found = [w for w in found if w.cause.trouble] or found  # NaN explains the exception that it raises
     best = min(found, key=lambda w: (WEIGHT_ORDER[w.weight], w.revision))
     if not best.boot_id:
         return best

@@ -14,18 +14,22 @@ from torch.nn.parallel import DistributedDataParallel
 parser = argparse.ArgumentParser()
 parser.add_argument("--steps", type=int, default=60)
 parser.add_argument("--nan", type=int, nargs="*", default=[], help="the steps with such a batch")
+parser.add_argument("--rank", type=int, default=-1, help="the rank that gets them. DDP spreads the buffers of rank 0")
 parser.add_argument("--once", type=Path, help="a folder for marks: each of them is bad only the first time")
 parser.add_argument("--gradient", type=float, help="the loss is finite, and one gradient has this value")
+parser.add_argument("--in-loss", action="store_true", help="the forward is finite, and the loss is not")
 parser.add_argument("--rare", action="store_true", help="that gradient is of a value that is used ten steps later")
 parser.add_argument("--leave-out", type=int, nargs="*", default=[], help="the steps in which it makes no update")
 parser.add_argument("--mends", choices=["skip", "reload", "scaler"], help="how it deals with them by itself")
 parser.add_argument("--saves", type=Path, help="a checkpoint that it writes every 10 steps, and continues from")
+parser.add_argument("--mask", action="store_true", help="a frozen parameter is infinite on purpose")
+parser.add_argument("--raises", action="store_true", help="NaN in its parameters raises, as in a distribution")
 parser.add_argument("--fsdp", action="store_true")
 args = parser.parse_args()
 
 
 def is_bad(step):
-    if step not in args.nan or rank != dist.get_world_size() - 1:
+    if step not in args.nan or rank != args.rank % dist.get_world_size():
         return False
     if args.once is None:
         return True
@@ -40,6 +44,8 @@ torch.manual_seed(1)
 model = net()
 if args.rare:
     model.rare = torch.nn.Parameter(torch.zeros(1000))
+if args.mask:
+    model.mask = torch.nn.Parameter(torch.full((4,), -torch.inf), requires_grad=False)
 if args.fsdp:
     from torch.distributed.device_mesh import init_device_mesh
     from torch.distributed.fsdp import fully_shard
@@ -59,10 +65,12 @@ for step in range(start + 1, args.steps + 1):
     drawn = torch.Generator().manual_seed(1000 * step + rank)
     x, y = torch.randn(8, FEATURES, generator=drawn), torch.randint(CLASSES, (8,), generator=drawn)
     bad = is_bad(step)
-    if bad and not args.gradient:
+    if args.raises:
+        torch.distributions.Categorical(logits=model[0].weight)
+    if bad and not (args.gradient or args.in_loss):
         x[0, 0] = float("nan")
     buffers = [each.clone() for each in model.buffers()]
-    loss = F.cross_entropy(parallel(x), y)
+    loss = F.cross_entropy(parallel(x), y) * (torch.nan if bad and args.in_loss else 1)
     if args.rare:
         loss = loss + model.rare[step % 10] ** 2
     optimizer.zero_grad()
