@@ -26,6 +26,7 @@ class Row:
     differ after the restart. ``needs_files``: the program reads what it wrote, so it cannot continue in an empty
     folder. ``varies``: patterns of files that differ between two clean runs. ``is_seeded``: two clean runs end alike.
     ``imports``: the modules that its nursery imports. ``server``: the other side of its requests.
+    ``settings``: those of the worker that differ from the usual ones.
     """
 
     group: str
@@ -39,6 +40,7 @@ class Row:
     interval: int = 1
     env: Mapping[str, str] = field(default_factory=dict)
     again: Mapping[str, str] = field(default_factory=dict)
+    settings: Mapping[str, object] = field(default_factory=dict)
     needs_files: bool = False
     varies: Sequence[str] = ()
     is_seeded: bool = True

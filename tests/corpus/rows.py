@@ -113,7 +113,8 @@ SMALL = [
     *small("stops.py", "optimizer, counter, entropy, draws, text, tensor, batch, memory", expected="state"),
     *small("stops.py", "loss_scale", steps=range(5, 11), expected="state"),  # it differs in step 5
     *small("stops.py", "rank", ranks=2, expected="state"),
-    *small("stops.py", "later, bad_batch", steps=(8,), expected="continues"),
+    *small("stops.py", "later", steps=(8,), expected="continues"),
+    *small("stops.py", "bad_batch", steps=(8,), expected="continues", settings={"on_nonfinite": "report"}),
     *small("stops.py", "shape, shorter, hidden_now, hidden_later", steps=(8,), expected="refused"),
     *small("talks.py", ", --large, --pipeline", ranks=2, again={"LMRES_GENERATION": "1"}),  # else it leaves out sends
     *small("padded.py", "ddp, ddp --evaluate, ddp --fails, fsdp2, fsdp2 --fails, tensor", ranks=2),

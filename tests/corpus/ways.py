@@ -58,7 +58,7 @@ def _trial(bench: Bench, row: Row, folder: Path) -> Trial:
 
 
 def _settings(row: Row) -> dict[str, Any]:
-    return {"interval_steps": row.interval, **({"replay_every": 0} if row.interval > 1 else {})}
+    return {"interval_steps": row.interval, **({"replay_every": 0} if row.interval > 1 else {}), **row.settings}
 
 
 def _captured(life: Life) -> set[int]:

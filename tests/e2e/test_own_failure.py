@@ -22,7 +22,7 @@ def test_a_bug_of_lmres_ends_the_run_with_75(tmp_path: Path, mode: str, restarts
         assert node.wait_exit() == 75, node.log
         assert "lmres failed" in node.events("run_finished")[0]["reason"]
         assert {event["failure_class"] for event in node.events("fault_detected")} == {"unknown"}
-        assert "patches.py" in node.log, "the traceback is there, to be reported"
+        assert node.log.count("patches.py") >= len(node.events("fault_detected")), "each traceback is there"
 
 
 def test_a_run_goes_on_without_the_part_that_has_a_bug(tmp_path: Path) -> None:

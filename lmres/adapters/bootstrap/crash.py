@@ -18,6 +18,7 @@ It reports its exception as early, and does not wait.
 
 from __future__ import annotations
 
+import io
 import os
 import sys
 import time
@@ -91,6 +92,8 @@ def _crashed(session: WorkerSession, previous: ExceptHook, value: BaseException,
             sys.__excepthook__(type(failure), failure, failure.__traceback__)
             say("\nOriginal exception was:")
             sys.__excepthook__(type(value), value, trace)
+    with contextlib.suppress(Exception):
+        _print_collected()
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(Exception):
             stream.flush()
@@ -98,6 +101,16 @@ def _crashed(session: WorkerSession, previous: ExceptHook, value: BaseException,
         session.hold()
     if leave is not None:
         raise leave
+
+
+def _print_collected() -> None:
+    """Until the first step, the hook of ``init_process_group`` is over ours. It collects what we print, and would show
+    it only after the wait, when this process is being stopped."""
+    if isinstance(collected := sys.stderr, io.StringIO):
+        prefix = f"[rank{os.environ.get('RANK', '0')}]: "
+        lines = (prefix + line if line else "" for line in collected.getvalue().splitlines())
+        print(*lines, sep="\n", file=sys.__stderr__, flush=True)
+        collected.truncate(collected.seek(0))
 
 
 def _report(session: WorkerSession, error: BaseException, monotonic_ms: int, *, is_early: bool) -> None:

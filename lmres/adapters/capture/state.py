@@ -39,7 +39,7 @@ class TrainingState:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Item:
-    """One tensor to copy: the local shard, without repeated elements. ``parameter``: a trained one, always finite.
+    """One tensor to copy: the local shard, without repeated elements. ``parameter``: its values must stay finite.
 
     An own item may have ``parts``, its rows on a device. Then its tensor gives only shape and type.
     ``is_fleeting``: a shared item that may change at any moment, so it is copied like an own one, and is not checked.

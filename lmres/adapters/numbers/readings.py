@@ -99,7 +99,7 @@ class Readings:
         chosen = parts[:: -max(1, len(parts) // TENSORS)][:TENSORS]  # from the end: most rows of an embedding rest
         self._sample = [(part, part.data_ptr(), part.view(-1)[part.numel() // 2 :][:ELEMENTS]) for part in chosen]
         last = (each for root in self._objects.roots for _, each in _variances(root)[-1:])
-        self._variances = [each[:1] for each in last if chosen and each.device == chosen[0].device]
+        self._variances = [each.detach()[:1] for each in last if chosen and each.device == chosen[0].device]
 
     def _states(self) -> Iterator[tuple[str, torch.Tensor]]:
         """An infinite moment of Adam stays so, and its parameter never moves again."""
