@@ -64,7 +64,7 @@ class NumberWatch:
         self._suspicion: _Suspicion | None = None
         self._loss: float | None = None  # the sum since the last update
         self._has_backward = self._has_loss = self._has_bad_loss = self._has_asked = self._began_infinite = False
-        self._has_looked = self._has_warned = self._has_bad_sample = False
+        self.has_begun = self._has_warned = self._has_bad_sample = False
         self._judged_from = 0
         self._backward = self._updates = self._checked = self._bad_steps = 0
         self._finite_at = settings.resume_step  # the last step with a snapshot
@@ -93,12 +93,14 @@ class NumberWatch:
         """Whether the program may only now be reacting to a suspicion."""
         return self._suspicion is not None and self._engine.steps - self._suspicion.began < LEAST_STEPS
 
+    def begin(self) -> None:
+        """Learn, before the first update, whether the program has values that are not finite on purpose."""
+        self.has_begun = True
+        if self.acts and self.readings.first_not_finite(states=True):
+            self._was_all_finite, self._began_infinite = False, bool(self.readings.first_not_finite(states=False))
+
     def at_backward(self, tensors: Sequence[torch.Tensor]) -> None:
         steps, self._has_backward = self._engine.steps, True
-        if self.acts and not self._has_looked:
-            self._has_looked = True
-            if self.readings.first_not_finite(states=True):
-                self._was_all_finite, self._began_infinite = False, bool(self.readings.first_not_finite(states=False))
         for tensor in tensors:
             if isinstance(tensor, torch.Tensor) and tensor.numel() == 1 and tensor.is_floating_point():
                 if not self._has_loss:
@@ -125,7 +127,7 @@ class NumberWatch:
 
     def before_save(self) -> None:
         """NaN may be outside the sample and not have reached the loss yet, as in a rare row of an embedding."""
-        if self.acts and self._has_looked and self._checked < self._engine.steps:
+        if self.acts and self.has_begun and self._checked < self._engine.steps:
             self._checked = self._engine.steps
             self.readings.poll(waits=True)
             self._suspect(self._finite_at)

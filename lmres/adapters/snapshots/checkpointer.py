@@ -188,6 +188,8 @@ class Checkpointer(ReleasedCheckpointer):
 
     def at_work(self) -> None:
         """Seal a capture whose copy has ended, unless a forward or a backward of this step may still withdraw it."""
+        if not self.numbers.has_begun and self._engine.phase == "live" and not graphs.is_recording():
+            self._guarded(self.numbers.begin)
         if self.numbers.is_overdue and not graphs.is_recording():
             self.check_numbers()
         if self._writer.state is not WriterState.COPYING or self._gradients.are_watched or graphs.is_recording():
