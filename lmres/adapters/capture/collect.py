@@ -15,7 +15,6 @@
 from __future__ import annotations
 
 import json
-import math
 import weakref
 from collections.abc import Callable, Hashable, Sequence
 from operator import is_
@@ -28,7 +27,7 @@ from lmres.adapters.capture.program import class_name
 from lmres.adapters.capture.rng import devices_in_use, get_rng, pack
 from lmres.adapters.capture.state import FORMAT, CollectedState, Item, ItemNote, TrainingState
 from lmres.adapters.capture.subclasses import first_part, wrapper_in
-from lmres.adapters.capture.tensors import core, is_zero, quiet, scalar, spec_of
+from lmres.adapters.capture.tensors import core, is_zero, quiet, spec_of
 from lmres.adapters.capture.values import Json, Path, encode, spelled
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.errors import CaptureError
@@ -36,7 +35,8 @@ from lmres.errors import CaptureError
 SCALER_VALUES = ("_init_scale", "_init_growth_tracker", "_growth_factor", "_backoff_factor", "_growth_interval")
 SCALER_TENSORS = ("_scale", "_growth_tracker")
 _STEADY = (type(None), bool, str, torch.Tensor)
-_masks: dict[tuple[int, int], bool] = {}
+MASKS: set[int] = set()
+"""The ids of frozen parameters that were not finite when the loop began. They may stay so."""
 
 
 class Collector:
@@ -248,7 +248,8 @@ class _Fixed:
 
     def _parameter(self, name: str, tensor: torch.Tensor, where: str) -> str:
         if id(tensor) not in self._by_parameter:
-            self._by_parameter[id(tensor)] = item = self.shared.put(name, tensor, where, parameter=not _is_mask(tensor))
+            is_checked = tensor.requires_grad or id(tensor) not in MASKS
+            self._by_parameter[id(tensor)] = item = self.shared.put(name, tensor, where, parameter=is_checked)
             self.parameters.append((item, tensor))
         return self._by_parameter[id(tensor)]
 
@@ -451,12 +452,3 @@ class _Changing:
             "cpu": self._own.put("rng.cpu", packed, "rng"),
             "cuda": [[index, self._own.put(f"rng.cuda{index}", value, "rng")] for index, value in cuda],
         }
-
-
-def _is_mask(tensor: torch.Tensor) -> bool:
-    """Return whether this is a frozen parameter that is infinite on purpose."""
-    is_plain = type(tensor) is torch.nn.Parameter and tensor.layout == torch.strided and not tensor.is_meta
-    is_frozen = is_plain and not tensor.requires_grad and tensor.is_floating_point() and tensor.element_size() > 1
-    if is_frozen and (key := (id(tensor), tensor.data_ptr())) not in _masks:  # once, since it waits for the device
-        _masks[key] = math.isinf(scalar(tensor.sum()))
-    return is_frozen and _masks[key]

@@ -75,6 +75,11 @@ class Readings:
             found = itertools.chain(((f"the parameter {n}", p) for n, p in parts), self._states() if states else ())
             return next((name for name, part in found if not is_finite(part)), "")
 
+    def masks(self) -> set[int]:
+        """Return the ids of the frozen parameters that are not finite. It waits."""
+        with quiet():
+            return {id(each) for _, each, part in self._parameters() if not each.requires_grad and not is_finite(part)}
+
     def first_ruined_variance(self) -> str:
         with quiet():
             found = (pair for root in self._objects.roots for pair in _variances(root))

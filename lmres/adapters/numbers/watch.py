@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 
 import torch
 
+from lmres.adapters.capture.collect import MASKS
 from lmres.adapters.capture.copy import CopyResult
 from lmres.adapters.numbers.readings import Readings
 from lmres.adapters.program.engine import ProgramEngine
@@ -97,6 +98,7 @@ class NumberWatch:
         """Learn, before the first update, whether the program has values that are not finite on purpose."""
         self.has_begun = True
         if self.acts and self.readings.first_not_finite(states=True):
+            MASKS.update(self.readings.masks())
             self._was_all_finite, self._began_infinite = False, bool(self.readings.first_not_finite(states=False))
 
     def at_backward(self, tensors: Sequence[torch.Tensor]) -> None:

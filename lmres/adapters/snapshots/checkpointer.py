@@ -12,7 +12,7 @@ from types import FrameType
 import torch
 
 from lmres.adapters.capture.arriving import Guess
-from lmres.adapters.capture.collect import Collector
+from lmres.adapters.capture.collect import MASKS, Collector
 from lmres.adapters.capture.layout import plan_layout
 from lmres.adapters.capture.state import CollectedState
 from lmres.adapters.numbers.watch import NumberWatch
@@ -190,6 +190,8 @@ class Checkpointer(ReleasedCheckpointer):
         """Seal a capture whose copy has ended, unless a forward or a backward of this step may still withdraw it."""
         if not self.numbers.has_begun and self._engine.phase == "live" and not graphs.is_recording():
             self._guarded(self.numbers.begin)
+            if MASKS:  # a resume may have listed them as ordinary parameters
+                self._collector.forget()
         if self.numbers.is_overdue and not graphs.is_recording():
             self.check_numbers()
         if self._writer.state is not WriterState.COPYING or self._gradients.are_watched or graphs.is_recording():
