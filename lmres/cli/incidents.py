@@ -167,7 +167,8 @@ def _plan_lines(incident: Incident, width: int) -> list[str]:
     for what, reason in (*removed, *((f"dismissed {node_id}", why) for node_id, why in incident.dismissed.items())):
         lines += item(what if reason in incident.reason else f"{what}: {reason}", width, 4)
     if incident.charged:
-        lines += wrap(f"spends one of its --max-restarts: {first_few(incident.charged)}", width=width, indent="    ")
+        charged = first_few(incident.charged, 20)
+        lines += wrap(f"spends one of its --max-restarts: {charged}", width=width, indent="    ")
     return lines
 
 

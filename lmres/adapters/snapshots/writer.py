@@ -240,11 +240,12 @@ class SnapshotWriter:
         is_good = numbers.accepts(step, finite=finite) or (is_forced and finite)
         if not settle_all(capture.guesses) or capture.is_withdrawn or copied.torn or not is_good:
             self.vault.discard(capture.grant)
-            if not is_good and not capture.is_withdrawn:
-                self._schedule.left_out(step)  # an extra step would be no better
-            if not finite and not capture.is_withdrawn:
+            if is_good or capture.is_withdrawn:
+                return False
+            self._schedule.left_out(step)  # an extra step would be no better
+            if not finite:
                 self.nonfinite_step = step
-            if not finite and not capture.is_withdrawn and not copied.all_finite:  # else replicas may differ rightly
+            if not finite and not copied.all_finite:  # else replicas may differ rightly
                 self.vault.report(StepNotFinite(step, layout=capture.equals, trains_on=not numbers.acts))
                 if not numbers.acts:
                     self._report.nonfinite(step)
