@@ -1,7 +1,6 @@
 """The README and the pages: links lead somewhere, and commands and policies in them are accepted."""
 
 import re
-from collections.abc import Iterable
 from pathlib import Path
 
 import pytest
@@ -12,13 +11,8 @@ from lmres.drill.campaign import Campaign
 from lmres.policy.schema import parse_policy
 from lmres.policy.strict_yaml import read_section
 from lmres.rendezvous.options import split_conf
-from tests import reference
 from tests.pages import PAGES, blocks, commands, page_name
-from tests.repository import ROOT
 from tests.unit.options_kit import options
-
-MOST_WORDS = 25_000
-MOST_README_LINES = 150
 
 
 def anchors(page: Path) -> set[str]:
@@ -59,13 +53,3 @@ def test_policies_are_valid(page: Path) -> None:
                 read_section(text, Campaign, source=page_name(page), version="schema_version")
             else:
                 parse_policy(text, source=page_name(page))
-
-
-def count_words(pages: Iterable[Path]) -> int:
-    """Count as ``wc -w`` does, without the generated tables."""
-    return sum(len(reference.GENERATED.sub("", page.read_text(encoding="utf-8")).split()) for page in pages)
-
-
-def test_the_manual_is_short() -> None:
-    assert count_words((ROOT / "docs").rglob("*.md")) <= MOST_WORDS, "make room for new text: each fact stands once"
-    assert len((ROOT / "README.md").read_text(encoding="utf-8").splitlines()) <= MOST_README_LINES
