@@ -108,7 +108,7 @@ def build(name: str) -> Path:
             if wanted.is_conda:
                 _conda(folder, f"python={wanted.python}", f"pytorch-cpu={wanted.torch}")
             else:
-                _run(uv, "venv", "--no-project", "--python", _find_python(wanted.python, uv), folder)
+                _run(uv, "venv", "--no-project", "--python", find_python(wanted.python, uv), folder)
             (folder / "made").touch()
         torch = [f"torch=={wanted.torch}.*"] if wanted.torch else ["--upgrade-package", "torch"]
         more = ["--requirements", str(ROOT / "tests" / f"{wanted.more}.txt")] if wanted.more else []
@@ -132,7 +132,8 @@ def _conda(folder: Path, *packages: str) -> None:
     _run(program, "create", "--yes", "--prefix", folder, "--override-channels", "--channel", "conda-forge", *packages)
 
 
-def _find_python(version: str, uv: Path) -> Path:
+def find_python(version: str, uv: Path | None = None) -> Path:
+    """Return an interpreter of this version, such as ``3.13``. Raises Missing."""
     for python in _pythons(version, uv):
         if _is_python(python, version):
             return python
@@ -145,13 +146,13 @@ def _find_python(version: str, uv: Path) -> Path:
     return folder / "bin" / "python"
 
 
-def _pythons(version: str, uv: Path) -> Iterator[Path]:
+def _pythons(version: str, uv: Path | None) -> Iterator[Path]:
     """Yield what may be this version of Python."""
     if pyenv := shutil.which("pyenv"):
         yield from sorted(Path(_output(pyenv, "root")).glob(f"versions/{version}.*/bin/python"))
     if found := shutil.which(f"python{version}"):
         yield Path(found)
-    if found := _output(uv, "python", "find", "--no-project", "--system", version):
+    if uv is not None and (found := _output(uv, "python", "find", "--no-project", "--system", version)):
         yield Path(found)
 
 

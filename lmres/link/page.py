@@ -15,7 +15,7 @@ at        content
 112       number of process groups in the table below
 120       written by the agent: the step after which the worker must pause, 0 for none
 128       1 from the first forward on: the program's set-up is over
-136       1 while the main thread waits for one of the first batches of a data loader's iterator
+136       unused
 144       calls that are saving a checkpoint, in any thread; then the time when the last one ended
 160       once the main module has ended: the completed steps at that time, plus 1
 168       spans that the host has queued on its device (``lmres.adapters.watch.timeline``), 0 without a device
@@ -57,7 +57,10 @@ GROUPS_AT = 112
 PAUSE = struct.Struct("@Q")
 PAUSE_AT, BEYOND_AT = 120, 248
 NOTE = struct.Struct("@Q")
-IN_LOOP_AT, FIRST_BATCH_AT, SAVES_AT, SAVED_AT, RETURNED_AT = 128, 136, 144, 152, 160
+IN_LOOP_AT = 128
+SAVES_AT = 144
+SAVED_AT = 152
+RETURNED_AT = 160
 QUEUED_AT = 168
 DEVICE = struct.Struct("@QQQQ")  # events passed, moved ns, polled ns, stall ns
 DEVICE_AT = 176

@@ -27,6 +27,9 @@ F_SEAL_SEAL, F_SEAL_SHRINK, F_SEAL_GROW = 1, 2, 4
 _MFD_CLOEXEC, _MFD_ALLOW_SEALING = 1, 2
 _M_MMAP_THRESHOLD = -3
 _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434  # calls since Linux 5.1 have one number on all of these processors
+_PIDFD_GETFD = 438
+_TGKILL = {"x86_64": 234, "aarch64": 131, "riscv64": 131, "loongarch64": 131, "ppc64le": 250, "s390x": 241}
+_THREAD_CPU_CLOCK = 6  # CPUCLOCK_PERTHREAD_MASK | CPUCLOCK_SCHED
 _MEMFD_CREATE = {"x86_64": 319, "aarch64": 279, "riscv64": 279, "loongarch64": 279, "ppc64le": 360, "s390x": 350}
 _FILE_CLOCK = 5  # CLOCK_REALTIME_COARSE
 _POLL_S = 0.001
@@ -54,6 +57,33 @@ def pidfd_send_signal(pidfd: int, signum: int) -> None:
         signal.pidfd_send_signal(pidfd, signum)
     else:
         _call(_PIDFD_SEND_SIGNAL, pidfd, signum, 0, 0)
+
+
+def copy_descriptor(pid: int, descriptor: int) -> int:
+    """Return a duplicate of another process's descriptor. Raises OSError, also before Linux 5.6."""
+    pidfd = pidfd_open(pid)
+    try:
+        return _call(_PIDFD_GETFD, pidfd, descriptor, 0)
+    finally:
+        os.close(pidfd)
+
+
+def tgkill(pid: int, thread_id: int, signum: int) -> None:
+    """Send a signal to one thread of a process. Raises OSError."""
+    _call(_TGKILL.get(os.uname().machine, -1), pid, thread_id, signum)
+
+
+def thread_cpu_ns(thread_id: int) -> int | None:
+    """Return the processor time of a thread of this process, or None if there is no such thread.
+
+    ``time.pthread_getcpuclockid`` would crash if the thread has just ended.
+    """
+    if thread_id <= 0:
+        return None
+    try:
+        return time.clock_gettime_ns(~thread_id << 3 | _THREAD_CPU_CLOCK)
+    except OSError:
+        return None
 
 
 def give_back_blocks(least_bytes: int) -> None:

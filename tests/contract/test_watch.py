@@ -1,6 +1,5 @@
 """What a real worker records on its page, as read from outside: phases, collectives, waiting, stacks."""
 
-import os
 import re
 import signal
 import time
@@ -9,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from lmres.rendezvous.workers.stacks import read_stacks
+from lmres.rendezvous.workers.stacks import StackReader
 from lmres.scout.hangs.report import MAX_STACK_LINES, GroupObservation
 from tests.contract.resume_kit import Nursery, Trial
 from tests.contract.watch_kit import Two, Worker
@@ -127,8 +126,7 @@ def test_a_stopped_rank_has_entered_one_less(two: Two) -> None:
         assert group(two[0]).left == before
         assert group(two[1]).entered == before
         assert two[1].view().phase == "user"
-        said = two[1].report("watch_status")
-        assert read_stacks(two[1].pid, said["signal"], said["stacks_fd"], 0.5) == ()
+        assert stacks(two[1]) == ()
         assert any(line.endswith(" all_reduce") for line in stacks(two[0]))
     for worker in two.workers:
         worker.answer()
@@ -209,17 +207,22 @@ def test_progress_reported_by_the_program(two: Two) -> None:
 # -- stacks ------------------------------------------------------------------------------------------------------------
 
 
-def stacks(worker: Worker) -> tuple[str, ...]:
+def stack_reader(worker: Worker) -> StackReader:
     said = worker.report("watch_status")
-    return read_stacks(worker.pid, said["signal"], said["stacks_fd"], 0.5)
+    return StackReader(worker.pid, said["signal"], said["stacks_fd"])
+
+
+def stacks(worker: Worker) -> tuple[str, ...]:
+    inspected = stack_reader(worker).inspect(BOUND_S)
+    return () if inspected is None else inspected.main.frames
 
 
 def test_stacks_of_a_worker_that_holds_the_interpreter_lock(two: Two) -> None:
     worker = two[1]
     worker.tell("spin")
-    found = until(
-        lambda: (lines := stacks(worker)) and any(line.endswith(" spin") for line in lines) and lines, "it spins", 30
-    )
+    reader = stack_reader(worker)
+    until(lambda: reader.inspect() is None, "it holds the lock")
+    found = until(lambda: (lines := reader.force_main_stack()) and " spin" in str(lines) and lines, "it spins", 30)
     page = worker.page()
     assert len(found) <= MAX_STACK_LINES
     spot = next(i for i, line in enumerate(found) if line.endswith(" spin"))
@@ -251,14 +254,9 @@ def test_a_signal_in_use_is_left_alone(tmp_path: Path) -> None:
     try:
         said = worker.report("watch_status")
         assert (said["armed"], said["signal"], said["stacks_fd"]) == (True, 0, -1)
-        assert read_stacks(worker.pid, said["signal"], said["stacks_fd"], 0.5) == ()
+        assert stacks(worker) == ()
     finally:
         worker.close()
-
-
-def test_no_stacks_of_other_processes() -> None:
-    assert read_stacks(os.getpid(), signal.SIGRTMAX - 3, 0, 0.1) == ()
-    assert read_stacks(2**22 + 1, signal.SIGRTMAX - 3, 0, 0.1) == ()
 
 
 # -- whatever may go wrong ---------------------------------------------------------------------------------------------

@@ -18,7 +18,8 @@ PAUSE_S, HANG_S = (300, 150) if IS_REAL else (5, 60)
 CASES = {  # device, ranks, steps between two reads of the loss, rare work, the hang
     "helper": ("cpu", 2, 1, "6:0:callback", "12:1:event"),
     "alone": ("cpu", 1, 1, "6:0:evaluation", "12:0:socket"),
-    "spin": ("cpu", 2, 1, "6:01:input", "12:1:spin"),
+    "backward": ("cpu", 2, 1, "6:01:input", "12:1:hook"),
+    "threads": ("cpu", 2, 1, "6:1:spin", "12:1:locks"),
     "forward": ("cpu", 2, 1, "6:01:forwards", "12:1:forward"),
     "inline": ("cpu", 2, 1, "6:0:inline_pause", "12:1:inline_sleep"),
     "end": ("cpu", 2, 1, "end:0:evaluation", ""),

@@ -6,13 +6,9 @@ A compiler does not see the wrappers. They work above or below those of ``adapte
 
 import atexit
 import contextlib
-import faulthandler
-import fcntl
 import importlib
 import io
 import os
-import resource
-import signal
 import threading
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -28,14 +24,9 @@ from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.runtime.signals import is_among
 from lmres.adapters.runtime.steps import around_steps
 from lmres.adapters.watch.collectives import Collectives
+from lmres.adapters.watch.inspector import SIGNAL, start_inspector
 from lmres.adapters.watch.marks import BACKWARD, COLLECTIVE, FORWARD, LOADER, OPTIMIZER, WorkerWatch
 from lmres.link.messages import WatchStatus
-from lmres.system import linux
-
-SIGNAL = int(signal.SIGRTMAX) - 3
-NAME = "lmres-stacks"
-_HIGHEST = 1024
-_BELOW = 32
 
 
 def build(session: WorkerSession) -> WorkerWatch:
@@ -45,7 +36,9 @@ def build(session: WorkerSession) -> WorkerWatch:
     _wrap_phases(watch)
     if torch.distributed.is_available():
         Collectives(watch, session.page).install()
-    number, stacks = (0, -1) if is_among(SIGNAL, b"SigCgt", b"SigIgn") else (SIGNAL, _offer_stacks())
+    status = WatchStatus(armed=True)
+    if not is_among(SIGNAL, b"SigCgt", b"SigIgn"):
+        status = WatchStatus(armed=True, signal=SIGNAL, stacks_fd=start_inspector(torch.cuda.is_initialized))
     watch.begin()
 
     def returned() -> None:
@@ -56,7 +49,7 @@ def build(session: WorkerSession) -> WorkerWatch:
     importlib.import_module("concurrent.futures.thread")
     vars(threading)["_register_atexit"](returned)
     atexit.register(_AfterExitHandlers(watch))
-    session.send(WatchStatus(armed=True, signal=number, stacks_fd=stacks))
+    session.send(status)
     return watch
 
 
@@ -73,25 +66,6 @@ class _AfterExitHandlers:
     def __del__(self) -> None:
         if self._is_exiting:
             self._watch.ending()
-
-
-def _offer_stacks() -> int:
-    """Write the stacks of all threads when the agent asks (``rendezvous.workers.stacks``). Return their descriptor.
-
-    ``faulthandler`` takes no lock, so it also answers while C code holds the interpreter lock. It writes to a file in
-    memory. The descriptor is high, so that programs that close "all" descriptors up to some number do not close it.
-    """
-    memory = linux.memfd_create(NAME)
-    try:
-        limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-        highest = _HIGHEST if limit == resource.RLIM_INFINITY else min(limit, _HIGHEST)
-        number = fcntl.fcntl(memory, fcntl.F_DUPFD_CLOEXEC, max(3, highest - _BELOW))
-    finally:
-        os.close(memory)
-    fcntl.fcntl(number, fcntl.F_SETFL, fcntl.fcntl(number, fcntl.F_GETFL) | os.O_APPEND)
-    faulthandler.register(SIGNAL, file=number, all_threads=True, chain=False)
-    os.register_at_fork(after_in_child=lambda: faulthandler.unregister(SIGNAL))  # the file belongs to the parent
-    return number
 
 
 def _wrap_phases(watch: WorkerWatch) -> None:
@@ -117,8 +91,8 @@ def _wrap_phases(watch: WorkerWatch) -> None:
     around_steps(phase(OPTIMIZER))
     # Some programs call nothing else.
     torch.cuda._lazy_call(lambda: patches.wrap(table.GRAPHS, torch.cuda.CUDAGraph, "replay", phase(FORWARD)))
-    patches.wrap(table.LOADERS, dataloader._BaseDataLoaderIter, "__next__", partial(_loading, watch))
-    patches.wrap(table.LOADERS, dataloader.DataLoader, "__iter__", partial(_loading, watch))
+    patches.wrap(table.LOADERS, dataloader._BaseDataLoaderIter, "__next__", phase(LOADER))
+    patches.wrap(table.LOADERS, dataloader.DataLoader, "__iter__", phase(LOADER))
     for name in checkpoints.OPENERS:
         patches.wrap(table.FILES, torch.serialization, name, partial(_opening, watch))
     checkpoints.around_each(partial(_accessing, watch), "its checkpoint phases are not recorded")
@@ -129,24 +103,6 @@ def _wrap_phases(watch: WorkerWatch) -> None:
         patches.wrap(table.END_OF_GROUPS, dist, "destroy_process_group", phase(COLLECTIVE), dist.distributed_c10d)
         patches.wrap(table.WAITS, dist, "_broadcast_coalesced", phase(COLLECTIVE))
         patches.wrap(table.WAITS, dist.Work, "wait", partial(_wait, watch))
-
-
-def _loading(watch: WorkerWatch, original: Callable[..., object]) -> Callable[..., object]:
-    codes, main = watch.codes, watch.main
-
-    def call(self: object) -> object:
-        if is_compiling() or not watch.on or codes[-1] == LOADER or get_ident() != main:
-            return original(self)
-        # Each worker has made its first batch. A loader itself has neither count.
-        if getattr(self, "_num_yielded", 0) > getattr(self, "_num_workers", 0):
-            return watch.within(LOADER, original, (self,), {})
-        try:
-            watch.first_batch(waits=True)
-            return watch.within(LOADER, original, (self,), {})
-        finally:
-            watch.first_batch(waits=False)
-
-    return call
 
 
 def _accessing(watch: WorkerWatch, original: Callable[..., object], saves: bool) -> Callable[..., object]:

@@ -180,10 +180,6 @@ class WorkerWatch:
         times[timed] += spent_ns
         layout.TIMES.pack_into(self._page, layout.TIMES_AT, times[COLLECTIVE], times[LOADER], times[CHECKPOINT_IO])
 
-    def first_batch(self, *, waits: bool) -> None:
-        """Record whether the main thread waits for one of the first batches of an iterator."""
-        NOTE.pack_into(self._page, layout.FIRST_BATCH_AT, waits)
-
     @contextlib.contextmanager
     def accessing_files(self, *, saves: bool) -> Iterator[None]:
         """Record a phase of the main thread. A save is counted in any thread."""

@@ -1,7 +1,9 @@
-"""Find the places that each step passes (``lmres.scout.hangs.places``). A profile function notes the calls of steps 2
-and 3, and of two more every half hour. A profiler of the program goes first; no places are found then."""
+"""Record the places that ordinary steps visit, so that the agent can tell a deadlock from rare work.
 
-import inspect
+A profile function records the calls of steps 2 and 3, and of two more steps every half hour. If the program has a
+profiler of its own, that one stays, and no places are recorded. ``lmres.scout.hangs.places`` has the rules.
+"""
+
 import sys
 import threading
 import time
@@ -10,26 +12,36 @@ from collections.abc import Callable
 from types import FrameType
 
 from lmres.adapters.interpose.patches import untraced
+from lmres.adapters.watch.inspector import other_thread_stacks
 from lmres.link.messages import UsualPlaces
-from lmres.scout.hangs.places import ANY_LINE, checksums
+from lmres.scout.hangs.places import ANY_LINE, checksums, is_in_python_wait
+from lmres.system import linux
 
 AGAIN_S = 1800.0
+PROFILED_STEPS = 2
 MAX_EVENTS = 1_000_000  # about a second; the rest of such a step runs at full speed
 
 
 class PlaceFinder:
+    """Profiles a few steps of the main thread, and sends the places that all of them have visited."""
+
     def __init__(self, send: Callable[[UsualPlaces], object]) -> None:
-        self._send, self._events_left, self._due_s = send, 0, 0.0
+        self._send = send
+        self._events_left = 0
+        self._due_s = 0.0
         self._steps: list[set[tuple[str, int, str]]] = []
+        self._idle_stacks: set[tuple[str, ...]] = set()
+        self._thread_times_ns: dict[int, int] = {}
 
     def stepped(self) -> None:
+        """Call this at the end of each step."""
         if time.monotonic() < self._due_s or threading.current_thread() is not threading.main_thread():
             return
         if sys.getprofile() == self._on_event:
             sys.setprofile(None)
-        if len(self._steps) == 2:
-            self._send(UsualPlaces(checksums(self._steps[0] & self._steps[1])))
-            self._steps, self._events_left, self._due_s = [], 0, time.monotonic() + AGAIN_S
+        self._note_idle_threads()
+        if len(self._steps) == PROFILED_STEPS:
+            self._report()
             return
         self._steps.append(set())
         for frame, line in traceback.walk_stack(sys._getframe()):  # the loop's callers make no call while it runs
@@ -37,6 +49,27 @@ class PlaceFinder:
         if sys.getprofile() is None:
             self._events_left = MAX_EVENTS
             sys.setprofile(self._on_event)
+
+    def _report(self) -> None:
+        self._send(UsualPlaces(checksums(set.intersection(*self._steps), self._idle_stacks)))
+        self._steps = []
+        self._idle_stacks = set()
+        self._thread_times_ns = {}
+        self._events_left = 0
+        self._due_s = time.monotonic() + AGAIN_S
+
+    def _note_idle_threads(self) -> None:
+        """Record where background threads idle: those that wait for a task, and those that have not run in this step.
+
+        A thread that runs in every step and waits for I/O, such as a prefetcher, is working whenever it is there.
+        """
+        for thread in other_thread_stacks().values():
+            cpu_ns = linux.thread_cpu_ns(thread.native_id)
+            has_not_run = cpu_ns is not None and cpu_ns == self._thread_times_ns.get(thread.native_id)
+            if has_not_run or is_in_python_wait(thread.frames):
+                self._idle_stacks.add(thread.frames)
+            if cpu_ns is not None:
+                self._thread_times_ns[thread.native_id] = cpu_ns
 
     def _on_event(self, frame: FrameType, event: str, argument: object) -> None:
         self._events_left -= 1
@@ -52,8 +85,7 @@ class PlaceFinder:
 
     def _note(self, frame: FrameType, line: int) -> None:
         code = frame.f_code
-        if not code.co_flags & inspect.CO_GENERATOR and code.co_name != "__next__":  # input may be slow at times
-            self._steps[-1].add((code.co_filename, line, code.co_name))
+        self._steps[-1].add((code.co_filename, line, code.co_name))
 
 
 untraced(PlaceFinder.stepped.__code__, all_below=True)

@@ -41,7 +41,7 @@ class PageView:
     ``event_ns`` are 0 before the first step or event; a step is also an event. If ``armed`` is false, the worker
     records only steps and marks of progress, so the phase, the durations and the groups have no meaning.
 
-    ``in_loop``: the first forward has begun. ``first_batch``: it waits for one of the first batches of an iterator.
+    ``in_loop``: the first forward has begun.
     ``saves``: calls that are saving a checkpoint, in any thread. ``saved_ns``: when the last one ended.
     ``in_exit_handlers``: the main module has ended, no thread has made a step since, and the interpreter waits for the
     program's threads or runs its exit handlers.
@@ -61,7 +61,6 @@ class PageView:
     armed: bool
     reads: tuple[bytes, bytes] = field(repr=False)
     in_loop: bool = False
-    first_batch: bool = False
     saves: int = 0
     saved_ns: int = 0
     in_exit_handlers: bool = False
@@ -203,7 +202,6 @@ def decode(data: bytes, before: bytes, pid: int | None = None) -> PageView:
         armed=bool(armed),
         reads=(data, before),
         in_loop=bool(_word(data, page.IN_LOOP_AT)),
-        first_batch=bool(_word(data, page.FIRST_BATCH_AT)),
         saves=_word(data, page.SAVES_AT),
         saved_ns=_word(data, page.SAVED_AT),
         in_exit_handlers=_word(data, page.RETURNED_AT) == step + 1 and PHASES[phase] != "end",

@@ -1,105 +1,160 @@
-"""Read the stack of a worker's main thread without the worker's cooperation.
+"""Read the Python stacks of a worker from its agent.
 
-A watched worker has a signal handler in C (``faulthandler``). It writes the stacks of all threads into a file in
-memory. It takes no lock, so it also works while a thread holds the interpreter lock. The worker reports the number of
-the signal and the file's descriptor. Before each signal, this module checks that both are still valid: without the
-handler the signal would kill the process, and the descriptor may refer to another file by now.
+``StackReader.inspect`` asks the worker's inspector thread (``lmres.adapters.watch.inspector``), which is safe at any
+time. ``StackReader.force_main_stack`` also works while native code holds the GIL, but it can crash the worker.
+
+The worker reports a signal number and the descriptor of a file in memory. Before each request, this module checks that
+both are still valid: an unhandled signal would kill the process, and the descriptor may refer to another file by now.
 """
 
-import ctypes
+import io
 import os
 import re
-import sys
 import time
 from pathlib import Path
 
-FILE = "/memfd:lmres-stacks"
-MAX_WAIT_S = 0.5
-MAX_BYTES = 1 << 20
+import msgspec
 
-_POLL_S = 0.005
-_QUIET_POLLS = 4
-_UNTIL_MONOTONIC = ("0x1", "0x1")  # the first arguments of clock_nanosleep, as Python calls it since 3.11
+from lmres.link.stacks import INSPECTOR_THREAD, OMITTED_FRAMES, STACKS_FILE, WorkerStacks
+from lmres.rendezvous.workers.threads import read_status, thread_ids
+from lmres.system import linux
+
+MAX_WAIT_S = 0.5
+MAX_BYTES = 16 << 20
+
+_POLL_S = 0.002
+_SETTLE_S = 0.02
 _FRAME = re.compile(r'^  File "(.*)", line (\d+|\?\?\?) in (.*)$')
 
 
-def read_stacks(pid: int, signal: int, fd: int, timeout_s: float = MAX_WAIT_S) -> tuple[str, ...]:
-    """Return the frames of the main thread, outermost first, as ``FILE:LINE FUNCTION``.
+class StackReader:
+    """Requests the stacks of one process. The caller must ensure that the pid is still that of the worker.
 
-    The result is empty if the process has no handler, is stopped, gone or does not answer in time, or if the
-    descriptor refers to another file. The caller must ensure that ``pid`` is still the worker, for example as its
-    parent that has not reaped it. Blocks for up to ``timeout_s``, at most half a second.
+    Args:
+        pid: The process that trains.
+        signal_number: The signal that requests its stacks.
+        descriptor: The worker's descriptor of the file with the answers.
     """
-    path = f"/proc/{pid}/fd/{fd}"
-    try:
-        if signal <= 0 or not _answers(pid, signal) or not _is_ours(path):
+
+    def __init__(self, pid: int, signal_number: int, descriptor: int) -> None:
+        self._pid = pid
+        self._signal_number = signal_number
+        self._path = f"/proc/{pid}/fd/{descriptor}"
+        self._inspector_id = 0
+        self._is_request_pending = False
+
+    def inspect(self, timeout_s: float = MAX_WAIT_S) -> WorkerStacks | None:
+        """Return the stacks of all threads, or None if the worker is stopped, gone, or does not answer in time.
+
+        While an earlier request is unanswered, this returns None at once. So a worker whose GIL is held by native code
+        delays the caller only once.
+        """
+        try:
+            with self._open() as file:
+                if self._is_request_pending and _last_answer(file.fileno()) is None:
+                    return None
+                if not self._can_run():
+                    return None
+                file.truncate(0)
+                linux.tgkill(self._pid, self._find_inspector(), self._signal_number)
+                self._is_request_pending = True
+                deadline_s = time.monotonic() + timeout_s
+                while (answer := _last_answer(file.fileno())) is None:
+                    if time.monotonic() >= deadline_s:
+                        return None
+                    time.sleep(_POLL_S)
+                self._is_request_pending = False
+                return msgspec.json.decode(answer, type=WorkerStacks)
+        except (OSError, ValueError, msgspec.DecodeError):
+            return None
+
+    def force_main_stack(self, timeout_s: float = MAX_WAIT_S) -> tuple[str, ...]:
+        """Make ``faulthandler`` write the main thread's stack. Use this only on a worker that is about to be stopped.
+
+        Returns:
+            The frames, outermost first. Empty if the process has no handler, is stopped, or does not answer in time.
+        """
+        try:
+            with self._open() as file:
+                if not self._can_run() or not self._main_thread_handles_signal():
+                    return ()
+                start = os.fstat(file.fileno()).st_size
+                linux.tgkill(self._pid, self._pid, self._signal_number)
+                end = _wait_for_output(file.fileno(), start, time.monotonic() + timeout_s)
+                output = os.pread(file.fileno(), min(end - start, MAX_BYTES), start)
+                return parse_faulthandler(output.decode("utf-8", "replace"))
+        except (OSError, ValueError):
             return ()
-        with open(os.open(path, os.O_RDWR | os.O_CLOEXEC), "rb", buffering=0) as opened:
-            file = opened.fileno()
-            if not _is_ours(f"/proc/self/fd/{file}"):
-                return ()
-            if os.fstat(file).st_size > MAX_BYTES:
-                os.ftruncate(file, 0)  # the handler appends, so the file would grow without limit
-            start = os.fstat(file).st_size
-            tgkill = getattr(ctypes.CDLL(None), "tgkill", None)
-            if tgkill is None:
-                os.kill(pid, signal)
-            elif tgkill(pid, pid, signal) != 0:  # to the main thread itself, so that it is marked as the current one
-                return ()
-            end = _settled(file, start, time.monotonic() + min(timeout_s, MAX_WAIT_S))
-            return parse(os.pread(file, min(end - start, MAX_BYTES), start).decode("utf-8", "replace"))
-    except (OSError, ValueError):
-        return ()
+
+    def _open(self) -> io.FileIO:
+        """Open the file with the answers. Raises OSError if the descriptor refers to another file by now."""
+        _check_is_stacks_file(self._path)
+        file = io.FileIO(os.open(self._path, os.O_RDWR | os.O_CLOEXEC), "r+")
+        try:
+            _check_is_stacks_file(f"/proc/self/fd/{file.fileno()}")
+        except OSError:
+            file.close()
+            raise
+        return file
+
+    def _find_inspector(self) -> int:
+        """Return the id of the inspector thread. Raises OSError if there is none, for example after ``exec``."""
+        if self._is_inspector(self._inspector_id):
+            return self._inspector_id
+        for thread_id in thread_ids(self._pid):
+            if self._is_inspector(thread_id):
+                self._inspector_id = thread_id
+                return thread_id
+        raise ProcessLookupError(f"process {self._pid} has no thread named {INSPECTOR_THREAD}")
+
+    def _is_inspector(self, thread_id: int) -> bool:
+        try:
+            name = Path(f"/proc/{self._pid}/task/{thread_id}/comm").read_bytes()
+        except OSError:
+            return False
+        return name.strip() == INSPECTOR_THREAD.encode()
+
+    def _can_run(self) -> bool:
+        return read_status(self._pid, self._pid).get("State", "?")[0] in "RSD"
+
+    def _main_thread_handles_signal(self) -> bool:
+        status = read_status(self._pid, self._pid)
+        bit = 1 << (self._signal_number - 1)
+        is_caught = int(status.get("SigCgt", "0"), 16) & bit
+        is_blocked = int(status.get("SigBlk", "0"), 16) & bit
+        return bool(is_caught) and not is_blocked
 
 
-def _is_ours(link: str) -> bool:
-    return os.readlink(link).startswith(FILE)  # noqa: PTH115
-
-
-def _answers(pid: int, signal: int) -> bool:
-    """Return whether the process handles ``signal`` and its main thread can run."""
-    with open(f"/proc/{pid}/status", "rb") as file:
-        fields = dict(line.split(b":", 1) for line in file.read().splitlines() if b":" in line)
-    caught = int(fields[b"SigCgt"], 16) >> (signal - 1) & 1
-    blocked = int(fields[b"SigBlk"], 16) >> (signal - 1) & 1
-    return bool(caught) and not blocked and fields[b"State"].split()[0] in (b"R", b"S", b"D")
-
-
-def _settled(file: int, start: int, deadline_s: float) -> int:
-    """Return the size of the file when it has stopped growing; ``start`` if nothing was written."""
-    size, quiet = start, 0
-    while time.monotonic() < deadline_s and quiet < _QUIET_POLLS:
-        time.sleep(_POLL_S)
-        now = os.fstat(file).st_size
-        quiet = quiet + 1 if now == size and now > start else 0
-        size = now
-    return size
-
-
-def parse(text: str) -> tuple[str, ...]:
-    """Return the frames of the main thread from the output of ``faulthandler``: those of the last "current" thread."""
-    frames: list[str] = []
-    current = False
-    for line in text.splitlines():
-        if line.startswith("Current thread "):
-            current, frames = True, []
-        elif not line.startswith("  "):
-            current = False
-        elif current and (frame := _FRAME.match(line)) is not None:
+def parse_faulthandler(text: str) -> tuple[str, ...]:
+    """Return the frames of the last stack in the output of ``faulthandler``, outermost first."""
+    frames = []
+    for line in text.rpartition("Stack (most recent call first):\n")[2].splitlines():
+        if (frame := _FRAME.match(line)) is not None:
             frames.append(f"{frame[1]}:{frame[2]} {frame[3]}")
-        elif current and line == "  ...":  # it writes at most 100 frames
-            frames.append("...")
-    return tuple(frames[::-1])
+        elif line == "  ...":  # it writes at most 100 frames
+            frames.append(OMITTED_FRAMES)
+    return tuple(reversed(frames))
 
 
-def sleep_left_ms(pid: int) -> int:
-    """Return how long the main thread will stay in ``time.sleep``. 0 if it is elsewhere, or that cannot be read."""
-    try:
-        _, clock, flags, address = Path(f"/proc/{pid}/syscall").read_text().split()[:4]
-        if "nanosleep" not in Path(f"/proc/{pid}/wchan").read_text() or (clock, flags) != _UNTIL_MONOTONIC:
-            return 0
-        with open(f"/proc/{pid}/mem", "rb", buffering=0) as memory:
-            end_s = int.from_bytes(os.pread(memory.fileno(), 8, int(address, 16)), sys.byteorder)
-    except (OSError, ValueError):
-        return 0
-    return max(0, round(1000 * (end_s - time.monotonic())))
+def _check_is_stacks_file(link: str) -> None:
+    if not str(Path(link).readlink()).startswith(f"/memfd:{STACKS_FILE}"):
+        raise FileNotFoundError(f"{link} is not the file with the worker's stacks")
+
+
+def _last_answer(descriptor: int) -> bytes | None:
+    """Return the last complete line of the inspector. Output of ``faulthandler`` may surround it."""
+    size = min(os.fstat(descriptor).st_size, MAX_BYTES)
+    complete_lines = os.pread(descriptor, size, 0).split(b"\n")[:-1]
+    return next((line for line in reversed(complete_lines) if line.endswith(b"}")), None)
+
+
+def _wait_for_output(descriptor: int, start: int, deadline_s: float) -> int:
+    """Return the size of the file when it has stopped growing, or ``start`` if nothing was written."""
+    size = start
+    while time.monotonic() < deadline_s:
+        time.sleep(_SETTLE_S)
+        previous_size = size
+        size = os.fstat(descriptor).st_size
+        if size == previous_size and size > start:
+            break
+    return size

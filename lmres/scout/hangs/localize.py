@@ -14,10 +14,10 @@ the ranks involved. The first rule that applies decides:
 (c) **Wait-for.** A rank that entered fewer operations of a group blocks the members that wait in it. If it waits in a
     collective of another group itself, it only passes the delay on. The remaining ranks are the roots, and what they
     are doing is the cause. If all ranks that are behind wait for each other, there is a cycle. A root within its own
-    timeout *excuses* the waiting ranks: rank 0 may evaluate or write a long checkpoint. The excuse ends after
-    ``MAX_EXCUSES`` times the timeout of the waiting ranks. If the user set the timeout, a root that still makes
-    progress is then at fault. With ``auto`` the excuse lasts at least half an hour and such a root is named but never
-    at fault, because no limit was set. While a device has unfinished collectives, what it has started counts instead
+    timeout *excuses* the waiting ranks: rank 0 may evaluate or write a long checkpoint. If the user has set the
+    timeout, the excuse ends after ``MAX_EXCUSES`` times that timeout, and a root that still makes progress is at fault.
+    With ``auto`` it lasts as long as the root makes progress; the program's own collective timeout still applies.
+    While a device has unfinished collectives, what it has started counts instead
     of what its host has entered (``devices.py``). If that shows no root, the verdict is inconclusive.
 (d) **Uneven steps.** All ranks entered the same operations, but one number at different optimizer steps. The deviating
     ranks are named. The verdict is inconclusive, because uneven inputs and local steps look the same. Steps are
@@ -38,7 +38,8 @@ waiting, and the rank that it waited for is seen after its arrival. So ranks tha
 another member has only just arrived. If the wait does not end, that member soon waits too and raises its own alarm.
 
 Two things excuse any hang, unless a process is stopped. A rank makes progress while it resumes at a restored step,
-however long that takes. Or, with ``auto``, all ranks have waited for their data loaders for less than ten minutes.
+however long that takes. Or, with ``auto``, a quiet rank shows signs of work (``activity.py``): the other ranks may be
+waiting for it in a way that is not recorded. A device that is stuck in its own kernels is not excused by that.
 
 Ranks of a node that sent no report are suspects only if there are no others. If a worker's page cannot be read, only
 its process state is used. Sources: PyTorch's Flight Recorder (wait-for over sequence numbers); symmetric agreement
@@ -76,8 +77,6 @@ from lmres.scout.hangs.wait_graph import (
 from lmres.system.words import counted
 
 MAX_EXCUSES = 4
-AUTO_EXCUSE_MS = 1_800_000
-"""Without a timeout from the user, a rank that makes progress may keep the others waiting for this long."""
 _MAY_WAIT = frozenset({"start", "user", "collective", "end"})
 _MOVING_MS = 5_000
 """A rank whose last event is younger than this does not wait."""
@@ -210,8 +209,9 @@ def _with_excuses(graph: WaitGraph, found: Localized) -> Localized:
 
     # A stream is read up to its place, which may take any time. So may the first batch of an epoch.
     is_resuming = any(r.observation.on_way_back and advances(r) for r in ranks)
-    awaits_input = longest_ms < SLOW_LEAST_MS and all(r.auto and r.phase == "loader" for r in ranks)
-    return replace(found, excused=found.excused or is_resuming or awaits_input)
+    is_any_working = any(r.auto and r.observation.activity and device_state(r) != "waits" for r in ranks)
+    is_device_stuck = any(r.is_quiet and device_state(r) == "works" for r in ranks)
+    return replace(found, excused=found.excused or is_resuming or (is_any_working and not is_device_stuck))
 
 
 # -- (a) stopped ------------------------------------------------------------------------------------------------------
@@ -347,9 +347,8 @@ def _excused(graph: WaitGraph, roots: Sequence[Rank]) -> bool:
     if not roots or any(r.is_quiet for r in roots):
         return False
     longest_ms = max(r.timeout_ms for r in roots)
-    others = [r for r in graph.ranks.values() if r not in roots]
-    limits_ms = (max(MAX_EXCUSES * r.timeout_ms, AUTO_EXCUSE_MS if r.auto else 0, longest_ms) for r in others)
-    return all(r.observation.quiet_ms < limit_ms for r, limit_ms in zip(others, limits_ms, strict=True))
+    waiting = [r for r in graph.ranks.values() if r not in roots and not r.auto]
+    return all(r.observation.quiet_ms < max(MAX_EXCUSES * r.timeout_ms, longest_ms) for r in waiting)
 
 
 def _waiting_roots(graph: WaitGraph) -> Localized | None:

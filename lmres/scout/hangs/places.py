@@ -1,38 +1,66 @@
-"""Decide whether a stack is at a *usual* place, which each step passes. Any other place is *rare*.
+"""Decide whether a stack is at a *usual* place, which every training step visits. Any other place is *rare*.
 
-All frames must be at lines that make a call in each step. The innermost one may also be anywhere in a function that
-each step calls, because a call that blocks often takes another branch. The standard library's waits are no frames.
+The worker records the places of a few ordinary steps (``lmres.adapters.watch.places``) and sends their checksums. A
+stack is usual if all of its outer frames are on lines that make a call in every step, and its innermost frame is in a
+function that every step calls. That frame may be on any line, because a call that blocks often takes another branch.
+The frames of ``threading`` and ``queue`` are ignored: waiting is no work of its own.
 """
 
 import re
 import zlib
 from collections.abc import Collection, Iterable, Sequence
+from itertools import islice
+from typing import Literal
 
 from lmres.system.stacks import OURS
 
 ANY_LINE = 0
-MAX_PLACES = 5_000  # so many fit into a message
-_WAIT = re.compile(r"/python3[.\w]*/(threading|queue|socket|selectors)\.py:\d+ (?!join$)")
-_HAS_RARE_WORK = re.compile(r"eval|valid|save|checkpoint|ckpt|compil|load|batch$", re.IGNORECASE)
-"""Functions such as ``maybe_save`` or ``get_batch`` are called in each step, but at times do long work themselves."""
+"""Stands for all lines of a function."""
+MAX_PLACES = 5_000
+"""So many checksums fit into one message."""
+
+_PYTHON_WAIT = re.compile(r"/python3[.\w]*/(threading|queue)\.py:\d+ ")
+_LINE = re.compile(r":\d+( \S+)$")
 
 
-def checksums(places: Iterable[tuple[str, int, str]]) -> frozenset[int]:
-    """Return the numbers that stand for these places: file, line and function."""
-    kept = [each for each in places if each[1] != ANY_LINE or not _HAS_RARE_WORK.search(each[2])]
-    return frozenset(_checksum(f"{file}:{line} {function}") for file, line, function in kept[:MAX_PLACES])
+def checksums(places: Iterable[tuple[str, int, str]], idle_stacks: Iterable[Sequence[str]] = ()) -> frozenset[int]:
+    """Return the checksums that the other functions of this module take as ``usual``.
+
+    Args:
+        places: The file, line and function of each place that the main thread visits in every step.
+        idle_stacks: The stacks at which background threads idle in ordinary steps.
+    """
+    texts = ["\n".join(stack) for stack in idle_stacks]
+    texts += [f"{file}:{line} {function}" for file, line, function in places]
+    return frozenset(map(_checksum, islice(texts, MAX_PLACES)))
 
 
-def is_usual(stack: Sequence[str], usual: Collection[int]) -> bool:
-    """``stack``: all frames, outermost first. The waits of lmres have their own limits, so they are not usual."""
+def classify(stack: Sequence[str], usual: Collection[int]) -> Literal["usual line", "usual function", "rare"]:
+    """Classify the main thread's stack, outermost frame first. A wait of lmres has its own timeout, so it is rare."""
     frames = list(stack)
-    while frames and _WAIT.search(frames[-1]):
+    while is_in_python_wait(frames):
         frames.pop()
-    if not frames or OURS.search(last := frames.pop()):
-        return False
-    innermost = (last, re.sub(r":\d+( \S+)$", rf":{ANY_LINE}\1", last))
-    return all(_checksum(each) in usual for each in frames) and any(_checksum(each) in usual for each in innermost)
+    if not frames:
+        return "rare"
+    *callers, innermost = frames
+    if OURS.search(innermost) or not all(_checksum(frame) in usual for frame in callers):
+        return "rare"
+    if _checksum(innermost) in usual:
+        return "usual line"
+    if _checksum(_LINE.sub(rf":{ANY_LINE}\1", innermost)) in usual:
+        return "usual function"
+    return "rare"
 
 
-def _checksum(frame: str) -> int:
-    return zlib.crc32(frame.encode("ascii", "backslashreplace"))  # as faulthandler writes it
+def is_idle_stack(stack: Sequence[str], usual: Collection[int]) -> bool:
+    """Return whether a background thread idles at this stack in ordinary steps too."""
+    return _checksum("\n".join(stack)) in usual
+
+
+def is_in_python_wait(stack: Sequence[str]) -> bool:
+    """Return whether the innermost frame is in ``threading`` or ``queue``."""
+    return bool(stack) and _PYTHON_WAIT.search(stack[-1]) is not None
+
+
+def _checksum(text: str) -> int:
+    return zlib.crc32(text.encode("utf-8", "backslashreplace"))

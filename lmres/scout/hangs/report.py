@@ -1,7 +1,7 @@
 """Records that agents exchange after a hang alarm: what each agent observed of its own workers at one moment.
 
-An agent observes its workers from outside: their progress pages, ``/proc``, and stacks that a signal handler in C
-writes. Nothing here is sent while training makes progress.
+An agent observes its workers from outside: their progress pages, ``/proc``, and the stacks of their threads.
+Nothing here is sent while training makes progress.
 """
 
 from dataclasses import dataclass
@@ -67,7 +67,8 @@ class WorkerObservation:
     ``state``: as in ``/proc/PID/stat`` (R, S, D, T, t, Z), empty if unknown. ``stack``: main thread, outermost frame
     first. ``blind``: why its progress page cannot be read; then only ``state`` and ``stack`` are valid.
     ``on_way_back``: it restores a state, and has not completed a new step yet. ``device``: None until it has queued a
-    collective on one."""
+    collective on one. ``activity``: the sign of work that a quiet worker has shown, as the value of an
+    ``activity.Activity``; empty if it makes progress, looks stuck, or has exceeded its timeout."""
 
     rank: int
     local_rank: int
@@ -83,6 +84,7 @@ class WorkerObservation:
     timeout_ms: int = 0
     on_way_back: bool = False
     device: DeviceObservation | None = None
+    activity: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,26 +1,21 @@
-"""Decide when a quiet worker counts as hung.
+"""Decide how long a worker may be quiet before it counts as hung.
 
-A worker is quiet while nothing is recorded on its page: no event and no step. (Steps count because a program may train
-in a thread whose phases are not recorded.) The policy's ``hang_timeout_s`` sets how long a worker may be quiet:
+A worker is *quiet* while nothing is recorded on its progress page: no event and no step. With the default policy,
+``hang_timeout_s: auto``, there are two timeouts:
 
-- **A number** applies as it is, except before the first step after a worker start (imports, compilation, first contact
-  of the ranks) and after the last exit handler. There the limit is three times the setting, and at least ten minutes. A
-  stopped process compiles nothing, so the setting applies to it at once.
-- **``auto``** is ten times the longest pause between two events after the first step in this run, from one minute to
-  half an hour. It is at least ten minutes until the third step after a worker start, and later in every phase that is
-  not in ``_SHORT``: own code, a forward that is compiled again, or a checkpoint may take long. So may the first batch
-  of an epoch. It is two hours before the first forward: a program may prepare its data then, while the other ranks
-  wait. The longest pause is kept when workers restart, because the program is the same.
-- A worker that is *stuck* has the short limit in any phase: its device stands still, or it stays at a place that each
-  step passes (``places``). Pauses at rare places do not raise this limit.
+- The **short timeout** applies to the time for which a worker has looked stuck: it is stopped, its device stands still,
+  or it shows no sign of work (``activity``). It is ten times the longest such stall that has ended by itself in this
+  run, and at least a minute. It does not apply before the third step, when the usual places are still unknown.
+- The **long timeout** applies to any quiet worker. It is ten times the longest pause of this run, and at least ten
+  minutes. Before the first forward it is two hours, because a program may prepare its data then. So it is in a
+  debugger.
 
-A worker that restores a state runs the set-up and a first step, as earlier workers have. If these ran on the same node,
-it has a shorter limit until its first new step is complete (``resume_timeout_ms``). While a loop seeks, it must mark
-its progress, unless it waits for a data loader.
+Neither grows beyond half an hour. If the policy sets a number instead, that number applies whatever the worker does,
+except before the first step and while the interpreter exits. There the timeout is three times the setting, and at least
+ten minutes.
 
-Only pauses of the worker's own work count (``teaches``). Waiting for other ranks, writing files or being stopped says
-nothing about it. If the workers end during an alarm, the pause that caused the alarm counts too, so that a false alarm
-is not repeated.
+A worker that restores a state repeats the setup and a first step. If earlier workers on the same node have shown how
+long these take, ``resume_timeout_ms`` takes the place of the short or the fixed timeout until its first new step.
 
 Time in which the agent itself did not run is not counted: a host that slept is not hung. Times are milliseconds of the
 caller's monotonic clock.
@@ -34,47 +29,59 @@ from lmres.scout.hangs.report import Phase
 AUTO_FACTOR = 10
 AUTO_LEAST_MS = 60_000
 AUTO_MOST_MS = 1_800_000
-FIRST_LOOK_MS = 10_000  # the place of a shorter pause is not worth a signal, and counts as usual
+FIRST_LOOK_MS = 10_000
+"""A worker is inspected when it has been quiet for this long, and then twice in each such interval."""
 SLOW_LEAST_MS = 600_000
-"""The least limit for phases that may take long: a start, a checkpoint, the program's own code."""
+"""The minimum of the long timeout."""
 SET_UP_MS = 7_200_000
 START_FACTOR = 3
 RESUME_LEAST_MS = 45_000
-"""The least limit during a resume with a fixed timeout. Restoring a large state may take half a minute."""
+"""The minimum timeout during a resume with a fixed setting. Restoring a large state may take half a minute."""
 SETTLED_STEPS = 3
-"""Before this many steps a program may still compile."""
-_SHORT: frozenset[Phase] = frozenset({"backward", "optimizer", "collective", "loader"})
+"""The short timeout applies after this many steps of a worker."""
 _NOT_ITS_OWN: frozenset[Phase] = frozenset({"collective", "checkpoint_io"})
 
 
 @dataclass(slots=True)
 class History:
-    """The longest pauses between two events of a worker in this run: after its first step, during the program's set-up,
-    and between the two. ``has_stepped``: a worker has come through to its first step, so the last two are known.
-    ``usual_ms``: as ``longest_ms``, but without the pauses at rare places."""
+    """The longest pauses of this node's workers. It is kept when they restart, because the program is the same.
+
+    Attributes:
+        longest_ms: The longest pause after the first step.
+        stall_ms: The longest time for which a worker has looked stuck, and has then continued.
+        set_up_ms: The longest pause during the program's setup.
+        first_step_ms: The longest pause between the setup and the end of the first step.
+        has_stepped: A worker has completed its first step, so the last two are known.
+    """
 
     longest_ms: int = 0
-    usual_ms: int = 0
+    stall_ms: int = 0
     set_up_ms: int = 0
     first_step_ms: int = 0
     has_stepped: bool = False
 
     def note_start(self, pause_ms: int, *, phase: Phase, in_loop: bool) -> None:
-        """Note a pause before the first step. ``in_loop``: the first forward had begun."""
+        """Record a pause before the first step. ``in_loop``: the first forward had begun."""
         if in_loop or phase == "loader":
             self.first_step_ms = max(self.first_step_ms, pause_ms)
         else:
             self.set_up_ms = max(self.set_up_ms, pause_ms)
 
-    def note(self, pause_ms: int, usual_ms: int = 0) -> None:
+    def note(self, pause_ms: int, stall_ms: int = 0) -> None:
+        """Record a pause after the first step, and the part of it in which the worker looked stuck."""
         self.longest_ms = max(self.longest_ms, pause_ms)
-        self.usual_ms = max(self.usual_ms, min(usual_ms, pause_ms))
+        self.stall_ms = max(self.stall_ms, min(stall_ms, pause_ms))
 
 
 def teaches(phase: Phase, *, stopped: bool) -> bool:
     """Return whether a pause in this phase shows how long the worker's own work may take. ``stopped``: the worker was
     stopped during the pause."""
     return phase not in _NOT_ITS_OWN and not stopped
+
+
+def short_timeout_ms(history: History) -> int:
+    """Return how long a worker may look stuck."""
+    return _scaled_ms(history.stall_ms)
 
 
 def timeout_ms(
@@ -84,14 +91,20 @@ def timeout_ms(
     phase: Phase = "user",
     steps: int = SETTLED_STEPS,
     stopped: bool = False,
-    first_batch: bool = False,
 ) -> int:
-    """Return how long this worker may be quiet. ``steps``: its completed steps since its workers started."""
+    """Return how long a worker may be quiet, whatever it does: the long timeout, or the fixed one.
+
+    Args:
+        setting_s: The policy's ``hang_timeout_s``.
+        history: The pauses so far.
+        phase: The phase of the worker's main thread.
+        steps: The steps that the worker has completed since it started.
+        stopped: The process is stopped by a signal, so it is not preparing anything.
+    """
     if setting_s == "auto":
         if phase == "start" and steps == 0 and not stopped:
             return SET_UP_MS
-        is_short = steps >= SETTLED_STEPS and phase in _SHORT and not first_batch
-        return max(auto_ms(history.longest_ms), 0 if is_short else SLOW_LEAST_MS)
+        return max(_scaled_ms(history.longest_ms), SLOW_LEAST_MS)
     fixed_ms = max(1, round(setting_s * 1000))
     if (steps == 0 or phase == "end") and not stopped:
         return max(SLOW_LEAST_MS, START_FACTOR * fixed_ms)
@@ -101,14 +114,21 @@ def timeout_ms(
 def resume_timeout_ms(
     setting_s: float | Literal["auto"], history: History, *, phase: Phase, in_loop: bool
 ) -> int | None:
-    """Return how long a worker that restores a state may be quiet before its first new step.
+    """Return the timeout of a worker that restores a state, until its first new step.
 
-    None if earlier workers say nothing about it: there were none, or it waits for what may be slower this time. That is
-    input, files, and during the set-up other ranks, which may be on a node that starts for the first time.
+    Args:
+        setting_s: The policy's ``hang_timeout_s``.
+        history: The pauses of the earlier workers.
+        phase: The phase of the worker's main thread.
+        in_loop: The first forward has begun.
+
+    Returns:
+        None if there were no earlier workers, or if this one waits for something that may be slower this time: input,
+        files, or during the setup other ranks, which may be on a node that starts for the first time.
     """
     if not history.has_stepped or phase in ("loader", "checkpoint_io", "end") or (phase != "start" and not in_loop):
         return None
-    least_ms = auto_ms(history.longest_ms)
+    least_ms = _scaled_ms(history.longest_ms)
     if setting_s != "auto":
         least_ms = max(round(START_FACTOR * setting_s * 1000), RESUME_LEAST_MS)
     if not in_loop:  # the program may do more than at its first start, such as look for its checkpoint
@@ -116,7 +136,7 @@ def resume_timeout_ms(
     return max(least_ms, START_FACTOR * max(history.first_step_ms, history.longest_ms))
 
 
-def auto_ms(pause_ms: int) -> int:
+def _scaled_ms(pause_ms: int) -> int:
     return min(max(AUTO_FACTOR * pause_ms, AUTO_LEAST_MS), AUTO_MOST_MS)
 
 

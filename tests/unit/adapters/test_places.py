@@ -1,21 +1,33 @@
 """Which places of a real loop are usual. Where a program would block, it writes its stack as for the agent."""
 
-import faulthandler
+import os
 import queue
 import sys
 import tempfile
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
+from faulthandler import dump_traceback
+from pathlib import Path
 
 import pytest
 import torch
 
 from lmres.adapters.watch import places
+from lmres.adapters.watch.inspector import other_thread_stacks
 from lmres.link.messages import UsualPlaces
-from lmres.rendezvous.workers.stacks import parse
-from lmres.scout.hangs.places import is_usual
+from lmres.rendezvous.workers.stacks import parse_faulthandler
+from lmres.scout.hangs.places import classify, is_idle_stack
+from tests.waiting import until
 
 STEPS = 6
+
+
+def unescape(frame: str) -> str:
+    return frame.encode().decode("unicode_escape")
+
+
+def is_usual(stack: tuple[str, ...], usual: frozenset[int]) -> bool:
+    return classify(stack, usual) != "rare"
 
 
 class Program(torch.nn.Module):
@@ -29,28 +41,24 @@ class Program(torch.nn.Module):
 
     def forward(self) -> None:
         if self.due == "forward":
-            faulthandler.dump_traceback(self.file)
+            dump_traceback(self.file, all_threads=False)
 
     def helper(self) -> None:
         if self.due == "helper":
-            faulthandler.dump_traceback(self.file)
+            dump_traceback(self.file, all_threads=False)
         if self.due == "below a helper":
             self.test_model()
 
     def größe(self) -> None:  # noqa: PLC2401
-        faulthandler.dump_traceback(self.file if self.due == "not ASCII" else self.nowhere)
-
-    def maybe_save(self) -> None:
-        if self.due == "named for rare work":
-            faulthandler.dump_traceback(self.file)
+        dump_traceback(self.file if self.due == "not ASCII" else self.nowhere, all_threads=False)
 
     def test_model(self) -> None:
-        faulthandler.dump_traceback(self.file)
+        dump_traceback(self.file, all_threads=False)
 
     def batches(self) -> Iterator[int]:
         for step in range(1, STEPS + 1):
             self.due = self.where if step == self.at else ""
-            faulthandler.dump_traceback(self.file if self.due == "input" else self.nowhere)
+            dump_traceback(self.file if self.due == "input" else self.nowhere, all_threads=False)
             yield step
 
     def run(self) -> tuple[str, ...]:
@@ -60,9 +68,9 @@ class Program(torch.nn.Module):
                 self()
                 self.profiled += [step] if sys.getprofile() else []
                 finder.stepped()
-                faulthandler.dump_traceback(self.file if self.due == "line of the loop" else self.nowhere)
+                dump_traceback(self.file if self.due == "line of the loop" else self.nowhere, all_threads=False)
                 if self.due == "branch of the loop":
-                    faulthandler.dump_traceback(self.file)
+                    dump_traceback(self.file, all_threads=False)
                 if self.due == "evaluation" or step == 2:
                     self.test_model()
                 if self.due == "forward of an evaluation":
@@ -70,19 +78,15 @@ class Program(torch.nn.Module):
                     self()
                 self.helper()
                 self.größe()
-                self.maybe_save()
             if self.where == "after the loop":
                 self.due = "helper"
                 self.helper()
             self.file.seek(0)
-            return parse(self.file.read())
+            return tuple(map(unescape, parse_faulthandler(self.file.read())))
 
 
-USUAL = ("line of the loop", "helper", "forward", "not ASCII")
-RARE = (
-    *("branch of the loop", "evaluation", "forward of an evaluation", "below a helper"),
-    *("named for rare work", "input", "after the loop"),
-)
+USUAL = ("line of the loop", "helper", "forward", "not ASCII", "input")
+RARE = ("branch of the loop", "evaluation", "forward of an evaluation", "below a helper", "after the loop")
 
 
 @pytest.mark.parametrize("where", [*USUAL, *RARE])
@@ -93,16 +97,40 @@ def test_a_place(where: str) -> None:
     assert is_usual(stack, program.sent[0].checksums) == (where in USUAL), stack[-3:]
 
 
-@pytest.mark.parametrize(
-    ("waits", "expected"),
-    [((queue.Queue.get, threading.Condition.wait), True), ((threading.Thread.join, threading.Event.wait), False)],
-)
-def test_a_wait_is_no_new_function_but_that_for_a_thread_is(
-    waits: tuple[Callable[..., object], ...], expected: bool
-) -> None:
+def test_a_wait_is_no_new_function() -> None:
     program = Program("helper")
-    stack = [*program.run(), *(f"{each.__code__.co_filename}:1 {each.__name__}" for each in waits)]
-    assert is_usual(stack, program.sent[0].checksums) == expected
+    waits = (f"{each.__code__.co_filename}:1 {each.__name__}" for each in (queue.Queue.get, threading.Condition.wait))
+    assert is_usual((*program.run(), *waits), program.sent[0].checksums)
+
+
+@pytest.mark.parametrize("runs_in_each_step", [False, True])
+def test_a_thread_that_waits_for_io_is_idle_unless_it_runs_in_each_step(runs_in_each_step: bool) -> None:
+    reading, writing = os.pipe()
+    received = []
+
+    def receive() -> None:
+        while data := os.read(reading, 1):
+            received.append(data)
+
+    def wait_until_it_reads() -> None:
+        call = Path(f"/proc/self/task/{thread.native_id}/syscall")
+        until(lambda: call.read_text().split()[1:2] == [hex(reading)], "the thread reads")
+
+    thread = threading.Thread(target=receive)
+    thread.start()
+    sent: list[UsualPlaces] = []
+    finder = places.PlaceFinder(sent.append)
+    for step in range(1, 4):
+        if runs_in_each_step:
+            os.write(writing, b"!")
+            until(lambda step=step: len(received) == step, "the thread has run")
+        wait_until_it_reads()
+        finder.stepped()
+    stack = other_thread_stacks()[thread.ident].frames
+    os.close(writing)
+    thread.join(10)
+    os.close(reading)
+    assert is_idle_stack(stack, sent[0].checksums) != runs_in_each_step
 
 
 def test_a_stack_that_is_missing_or_cut_is_not_usual() -> None:

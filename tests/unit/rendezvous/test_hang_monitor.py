@@ -1,5 +1,6 @@
 """The watch over a node's workers, one turn at a time, with progress pages that the test writes."""
 
+import logging
 import os
 import threading
 import time
@@ -9,8 +10,9 @@ from typing import Any, cast
 
 import pytest
 
+from lmres.link.stacks import ThreadStack
 from lmres.policy.schema import Detection, Policy, Straggler
-from lmres.rendezvous.agent.detectors import hang_monitor, watched_worker
+from lmres.rendezvous.agent.detectors import hang_monitor, pause_inspector, watched_worker
 from lmres.rendezvous.agent.detectors.hang_monitor import MAX_REPORT_BYTES, HangMonitor
 from lmres.rendezvous.agent.detectors.stragglers import in_place_of_slow
 from lmres.rendezvous.agent.detectors.watched_worker import WatchedWorker
@@ -20,6 +22,7 @@ from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.records import Member
 from lmres.rendezvous.workers.process import Reported, WorkerPlace, WorkerProcess
 from lmres.rendezvous.workers.progress import PageView
+from lmres.scout.hangs.activity import ThreadSample, WorkerSample
 from lmres.scout.hangs.places import checksums
 from lmres.scout.hangs.report import (
     DeviceObservation,
@@ -288,12 +291,12 @@ def test_auto_learns_from_pauses_that_ended() -> None:
     scene = Scene(setting="auto")
     in_phase(scene, "loader", 1)
     scene.go(1_000, 0, 1)
-    scene.go(20_000, 0)
+    scene.go(100_000, 0)
     scene.go(1_000, 0, 1)
-    assert 20_000 <= scene.history.longest_ms <= 20_500
-    scene.go(150_000, 0)
+    assert 100_000 <= scene.history.longest_ms <= 100_500
+    scene.go(990_000, 0)
     assert scene.hang_monitor.alarm.report is None
-    scene.go(60_000, 0)
+    scene.go(20_000, 0)
     assert scene.hang_report.alarm and scene.hang_report.auto
 
 
@@ -405,12 +408,17 @@ def test_on_a_gpu_the_pace_is_what_its_events_have_measured(scene: Scene) -> Non
     assert scene.hang_monitor.paces[0] == RankPace(rank=0, steps=7, busy_us=18, input_us=7, waiting_us=1, device=device)
 
 
-@pytest.mark.parametrize(("phase", "in_loop", "limit_s"), [("forward", True, 60), ("start", False, 7_200)])
-def test_a_replica_that_comes_back_has_a_short_limit_in_its_loop(phase: Phase, in_loop: bool, limit_s: int) -> None:
+@pytest.mark.parametrize(
+    ("phase", "in_loop", "limit_s"), [("collective", True, 60), ("forward", True, 600), ("start", False, 7_200)]
+)
+def test_a_replica_that_comes_back_has_a_short_limit_if_it_is_stuck_in_its_loop(
+    phase: Phase, in_loop: bool, limit_s: int
+) -> None:
     worker = Worker(0, os.getpid(), Page(view(1, T0, phase=phase, started=False, in_loop=in_loop)))
     seen = WatchedWorker(cast(Any, worker), T0, History(has_stepped=True), restores=True, is_replica=True)
-    seen.look(T0, excused=False)
-    seen.set_timeout("auto")
+    for second in range(20):
+        seen.look(T0 + 1000 * second, excused=False)
+        seen.set_timeout("auto")
     assert seen.timeout_ms // 1000 - limit_s in range(60)
 
 
@@ -565,16 +573,31 @@ USUAL, RARE = ("train.py:7 main",), ("train.py:9 main", "train.py:2 evaluate")
 
 
 class Stuck(Scene):
-    """With ``auto``. All steps so far were made before the first turn. ``stacks``: what the next looks find."""
+    """With ``auto``. All steps so far were made before the first turn. The main thread of rank 1 waits for a lock."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         super().__init__(setting="auto")
-        self.stacks: list[tuple[str, ...]] = []
+        self.stacks: list[tuple[str, ...] | None] = []
+        """What the next inspections find. The last one stays. None: the worker does not answer."""
+        self.forced = 0
         self.workers[1].reported.usual_places = checksums([("train.py", 7, "main")])
-        monkeypatch.setattr(WatchedWorker, "stack", lambda *_: self.stacks.pop(0) if self.stacks else ())
-        monkeypatch.setattr(watched_worker, "sleep_left_ms", lambda pid: 0)
+        monkeypatch.setattr(WatchedWorker, "_reader", lambda _: self)
+        monkeypatch.setattr(pause_inspector, "sample_worker", self._sample)
 
-    def has_alarm_in(self, pause_s: int, *stacks: tuple[str, ...], phase: Phase = "user", device: str = "") -> bool:
+    def inspect(self, timeout_s: float = 0) -> Any:
+        frames = self.stacks.pop(0) if len(self.stacks) > 1 else self.stacks[0]
+        return None if frames is None else SimpleNamespace(main=ThreadStack(frames=frames))
+
+    def force_main_stack(self, timeout_s: float) -> tuple[str, ...]:
+        self.forced += 1
+        return ()
+
+    def _sample(self, pid: int, stacks: Any, at_ms: int) -> WorkerSample:
+        return WorkerSample(at_ms=at_ms, main=ThreadSample(thread_id=pid, stack=stacks.main, wait="lock"))
+
+    def has_alarm_in(
+        self, pause_s: int, *stacks: tuple[str, ...] | None, phase: Phase = "user", device: str = ""
+    ) -> bool:
         """Let rank 1 make a pause, in which its device stands still in this state."""
         page, self.stacks = self.workers[1].progress, list(stacks)
         for quiet_ms in range(0, 1000 * pause_s, 1000):
@@ -586,30 +609,64 @@ class Stuck(Scene):
         return has_alarm
 
 
+@pytest.mark.parametrize("phase", ["user", "loader", "forward", "backward", "optimizer", "checkpoint_io"])
 @pytest.mark.parametrize(
-    ("pause_s", "stacks", "phase", "device", "has_alarm"),
+    ("pause_s", "stacks", "device", "has_alarm"),
     [
-        (58, (USUAL, USUAL), "user", "", False),
-        (62, (USUAL, USUAL), "user", "", True),
-        (62, (USUAL, USUAL), "forward", "", True),
-        (62, (USUAL, USUAL), "checkpoint_io", "", False),
-        (590, (RARE, USUAL), "user", "", False),
-        (590, (USUAL, RARE, USUAL), "user", "", False),
-        (602, (RARE,), "user", "", True),
-        (58, (RARE,), "forward", "works", False),
-        (62, (RARE,), "forward", "works", True),
-        (62, (RARE,), "user", "waits", True),
+        (58, (USUAL,), "", False),
+        (62, (USUAL,), "", True),
+        (62, (USUAL, None, USUAL), "", True),
+        (72, (RARE, USUAL), "", False),
+        (78, (RARE, USUAL), "", True),
+        (590, (USUAL, RARE), "", False),
+        (590, (USUAL, USUAL, None), "", False),
+        (602, (RARE,), "", True),
+        (58, (RARE,), "works", False),
+        (62, (RARE,), "works", True),
+        (62, (RARE,), "waits", True),
     ],
 )
-def test_a_stuck_worker_has_the_short_limit(
+def test_only_a_stuck_worker_has_the_short_timeout(
     monkeypatch: pytest.MonkeyPatch,
     pause_s: int,
-    stacks: tuple[tuple[str, ...], ...],
+    stacks: tuple[tuple[str, ...] | None, ...],
     phase: Phase,
     device: str,
     has_alarm: bool,
 ) -> None:
     assert Stuck(monkeypatch).has_alarm_in(pause_s, *stacks, phase=phase, device=device) == has_alarm
+
+
+@pytest.mark.parametrize(("state", "timeout_s"), [("T", 60), ("t", 7_200)])
+def test_a_stopped_process_is_stuck_unless_a_debugger_holds_it(
+    monkeypatch: pytest.MonkeyPatch, state: str, timeout_s: int
+) -> None:
+    monkeypatch.setattr(watched_worker, "read_process", lambda pid: SimpleNamespace(state=state))
+    assert not Stuck(monkeypatch).has_alarm_in(timeout_s - 2, None)
+    assert Stuck(monkeypatch).has_alarm_in(timeout_s + 2, None)
+
+
+@pytest.mark.parametrize(
+    ("pause_s", "phase", "is_forced"), [(590, "user", False), (602, "user", True), (602, "collective", False)]
+)
+def test_the_risky_stack_dump_is_only_for_a_worker_that_is_about_to_be_stopped(
+    monkeypatch: pytest.MonkeyPatch, pause_s: int, phase: Phase, is_forced: bool
+) -> None:
+    scene = Stuck(monkeypatch)
+    scene.hang_monitor.look(1)
+    scene.has_alarm_in(pause_s, None, phase=phase)
+    assert bool(scene.forced) == is_forced
+
+
+def test_a_long_pause_gets_an_early_warning_and_its_repetition_none(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(logging.getLogger("lmres"), "propagate", True)
+    scene = Stuck(monkeypatch)
+    for _ in range(2):
+        scene.has_alarm_in(100, RARE)
+    (warning,) = caplog.messages
+    assert "rank 1 " in warning and "train.py:2 evaluate" in warning
 
 
 @pytest.mark.parametrize(
@@ -618,13 +675,13 @@ def test_a_stuck_worker_has_the_short_limit(
         (USUAL, "user", "", True),
         (RARE, "backward", "works", True),
         (RARE, "user", "", False),
-        (USUAL, "backward", "", False),
+        (USUAL, "collective", "", False),
         (USUAL, "user", "waits", False),
     ],
 )
-def test_only_usual_work_raises_the_limit_of_a_stuck_worker(
+def test_only_a_stall_of_its_own_raises_the_short_timeout(
     monkeypatch: pytest.MonkeyPatch, stack: tuple[str, ...], phase: Phase, device: str, is_raised: bool
 ) -> None:
     scene = Stuck(monkeypatch)
     assert not scene.has_alarm_in(30, stack, phase=phase, device=device)
-    assert scene.has_alarm_in(200, USUAL, USUAL) != is_raised
+    assert scene.has_alarm_in(200, USUAL) != is_raised

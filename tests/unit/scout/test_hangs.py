@@ -3,12 +3,12 @@
 import pytest
 
 from lmres.scout.hangs.report import PHASES, Phase
-from lmres.scout.hangs.timeout import History, Quiet, teaches, timeout_ms
+from lmres.scout.hangs.timeout import History, Quiet, short_timeout_ms, teaches, timeout_ms
 
 
 def after(pause_ms: int) -> History:
     history = History()
-    history.note(pause_ms)
+    history.note(pause_ms, pause_ms)
     return history
 
 
@@ -16,25 +16,20 @@ def after(pause_ms: int) -> History:
     ("pause_ms", "expected_ms"),
     [(0, 60_000), (5_999, 60_000), (6_000, 60_000), (20_000, 200_000), (180_000, 1_800_000), (10**7, 1_800_000)],
 )
-def test_auto_follows_the_longest_pause_within_limits(pause_ms: int, expected_ms: int) -> None:
-    assert timeout_ms("auto", after(pause_ms), phase="loader") == expected_ms
+def test_the_short_timeout_follows_the_longest_stall_within_limits(pause_ms: int, expected_ms: int) -> None:
+    assert short_timeout_ms(after(pause_ms)) == expected_ms
 
 
 def test_a_shorter_pause_does_not_replace_the_longest() -> None:
     history = after(30_000)
-    history.note(10)
-    assert timeout_ms("auto", history, phase="collective") == 300_000
+    history.note(10, 10)
+    assert short_timeout_ms(history) == 300_000
 
 
-@pytest.mark.parametrize("phase", ["start", "user", "forward", "checkpoint_io", "end"])
-def test_auto_gives_ten_minutes_to_phases_that_may_take_long(phase: Phase) -> None:
+@pytest.mark.parametrize("phase", PHASES)
+def test_silence_alone_gets_ten_minutes_in_every_phase(phase: Phase) -> None:
     assert timeout_ms("auto", after(10), phase=phase) == 600_000
     assert timeout_ms("auto", after(100_000), phase=phase) == 1_000_000
-
-
-@pytest.mark.parametrize("phase", ["backward", "optimizer", "collective", "loader"])
-def test_auto_is_short_only_in_phases_of_a_step_and_after_three_steps(phase: Phase) -> None:
-    assert [timeout_ms("auto", after(10), phase=phase, steps=n) for n in range(4)] == [600_000] * 3 + [60_000]
 
 
 def test_before_the_first_step_every_phase_counts_as_the_start() -> None:

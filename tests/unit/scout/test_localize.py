@@ -311,12 +311,12 @@ def auto(*workers: WorkerObservation) -> Localized:
     return localize([replace(s, auto=True) for s in sights(*workers)])
 
 
-@pytest.mark.parametrize(("minutes", "excused"), [(1, True), (5, True), (29, True), (31, False)])
-def test_with_auto_a_rank_that_progresses_is_never_at_fault(minutes: int, excused: bool) -> None:
+@pytest.mark.parametrize("minutes", [1, 5, 31, 600])
+def test_with_auto_a_rank_that_progresses_is_never_at_fault(minutes: int) -> None:
     """Rank 0 evaluates while the others wait."""
     others = (waiting(r, quiet_ms=60_000 * minutes, timeout_ms=60_000) for r in (1, 2, 3))
     found = auto(late(0, quiet_ms=20, timeout_ms=600_000), *others)
-    assert (found.verdict, named(found), found.excused) == ("inconclusive", [("a", 0)], excused)
+    assert (found.verdict, named(found), found.excused) == ("inconclusive", [("a", 0)], True)
 
 
 def test_with_auto_a_rank_without_progress_is_at_fault_after_its_timeout() -> None:

@@ -1,21 +1,15 @@
-"""The limits for a first batch and for the resume, and the excuses that go with them."""
+"""The timeouts of a resume, and what excuses ranks that have exceeded theirs."""
 
 from typing import Any
 
 import pytest
 
 from lmres.scout.hangs.localize import localize
-from lmres.scout.hangs.report import NOT_ARMED, Phase, WorkerObservation
-from lmres.scout.hangs.timeout import History, resume_timeout_ms, timeout_ms
+from lmres.scout.hangs.report import NOT_ARMED, DeviceObservation, Phase, WorkerObservation
+from lmres.scout.hangs.timeout import History, resume_timeout_ms
 from tests.unit.scout.sights import report_of
 
 QUICK = History(longest_ms=100, set_up_ms=5_000, first_step_ms=1_000, has_stepped=True)
-
-
-def test_only_auto_gives_a_first_batch_more_time() -> None:
-    assert timeout_ms("auto", QUICK, phase="loader", first_batch=True) == 600_000
-    assert timeout_ms("auto", QUICK, phase="loader") == 60_000
-    assert timeout_ms(3.0, QUICK, phase="loader", first_batch=True) == 3_000
 
 
 @pytest.mark.parametrize("phase", ["user", "forward", "backward", "optimizer", "collective"])
@@ -50,12 +44,14 @@ def is_excused(*workers: dict[str, Any], auto: bool = True) -> bool:
     return localize([report_of(*sights, generation=2, timeout_ms=60_000, auto=auto)]).excused
 
 
-def test_all_ranks_may_wait_for_a_batch_for_ten_minutes() -> None:
-    slow, dead = {"phase": "loader", "quiet_ms": 70_000}, {"phase": "loader", "quiet_ms": 600_000}
-    assert is_excused(slow, slow) and is_excused(slow)
-    assert not is_excused(dead, dead)
-    assert not is_excused(slow, slow, auto=False)
-    assert not is_excused(slow, {"phase": "collective", "quiet_ms": 70_000})
+def test_a_rank_that_shows_signs_of_work_excuses_the_others() -> None:
+    works = {"phase": "backward", "quiet_ms": 70_000, "timeout_ms": 600_000, "activity": "is running code"}
+    blocked = {"phase": "forward", "quiet_ms": 70_000}
+    assert is_excused(works, blocked, blocked)
+    assert not is_excused(works | {"activity": ""}, blocked, blocked)
+    assert not is_excused(works, blocked | {"state": "T"})
+    assert not is_excused(works, blocked | {"device": DeviceObservation(state="works", quiet_ms=70_000)})
+    assert not is_excused(blocked, blocked)
 
 
 def test_a_rank_whose_state_is_still_arriving_excuses_any_wait() -> None:
@@ -70,6 +66,5 @@ def test_a_rank_whose_state_is_still_arriving_excuses_any_wait() -> None:
 def test_progress_on_the_way_back_excuses_any_wait(auto: bool) -> None:
     waits = {"phase": "collective", "quiet_ms": 10**8, "on_way_back": True}
     assert is_excused(waits, {"phase": "backward", "quiet_ms": 10, "on_way_back": True}, auto=auto)
-    assert not is_excused(waits, {"phase": "user", "quiet_ms": 10}, auto=auto)
     assert not is_excused(waits, {"phase": "user", "quiet_ms": 60_000, "on_way_back": True}, auto=auto)
     assert not is_excused(waits, {"phase": "user", "quiet_ms": 10, "on_way_back": True, "state": "T"}, auto=auto)

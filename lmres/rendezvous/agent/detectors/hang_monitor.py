@@ -1,7 +1,7 @@
 """Watch this node's workers from outside, to find hangs and stragglers.
 
-A thread reads the workers' progress pages and ``/proc``. After an alarm it also reads their stacks, for which a signal
-handler in C runs in the worker. Rules:
+A thread reads the workers' progress pages and ``/proc``. It also inspects a worker that has been quiet for a while,
+to look for signs of work (``lmres.scout.hangs.activity``). Rules:
 
 1. Only this thread changes what is known about the workers. The control thread requests a report (``look``), passes on
    each round (``follow``) and reads the results (``alarm.report``, ``paces``). It never waits.
@@ -23,6 +23,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from lmres.rendezvous.agent.context import AgentContext, now_ms, of_rank, start_thread
+from lmres.rendezvous.agent.detectors.pause_notices import PauseNotices
 from lmres.rendezvous.agent.detectors.stragglers import SlowRanks
 from lmres.rendezvous.agent.detectors.watched_worker import WatchedWorker
 from lmres.rendezvous.agent.worker_group import WorkerGroup
@@ -32,13 +33,12 @@ from lmres.rendezvous.protocol.records import Epoch
 from lmres.rendezvous.protocol.rounds import Outcome
 from lmres.rendezvous.workers.process import WorkerProcess
 from lmres.rendezvous.workers.proctree import read_process, send_signal
-from lmres.rendezvous.workers.stacks import MAX_WAIT_S
 from lmres.scout.consensus import ranks
 from lmres.scout.hangs.report import MAX_RECENT, MAX_STACK_LINES, HangReport, RankPace
 from lmres.scout.hangs.timeout import History, timeout_ms
 from lmres.scout.hangs.wait_graph import STATES, seconds
 from lmres.system.silence import Silence
-from lmres.system.stacks import OURS, innermost
+from lmres.system.stacks import innermost
 
 log = logging.getLogger("lmres")
 
@@ -54,7 +54,6 @@ STACKS_S = 1.0
 """Time limit for reading the stacks of all workers of this node."""
 UNARMED_MS = 120_000
 """A program that has not imported torch by then is taken for one without torch."""
-SHOWN_FRAMES = 4
 MAX_REPORT_BYTES = 256 << 10
 LEAST_REPORT_BYTES = 32 << 10
 MAX_ALARM_BYTES = 4 << 20
@@ -85,6 +84,7 @@ class HangMonitor:
         self.paces: tuple[RankPace, ...] = ()
         """Paces of the ranks on this node, since their start."""
         self._slow_ranks = SlowRanks(context, worker_group, plan) if slot == 0 and not context.is_replica else None
+        self._pause_notices = PauseNotices(plan.generation, history)
         self._is_in_epoch = True
         self._frozen: dict[int, Silence] = {}
         self._seen: dict[int, WatchedWorker] = {}
@@ -150,7 +150,7 @@ class HangMonitor:
                 worker.note_overdue(seen.overdue)
                 if is_replica:
                     self._end_if_frozen(worker, at_ms)
-                self._say_where(seen)
+                self._pause_notices.update(seen)
                 self._report_unwatched(seen, at_ms)
         if worker_group.stopping:
             return
@@ -197,22 +197,6 @@ class HangMonitor:
         self._worker_group.faults.add(cause, at_ms - silence.silent_ms, generation=place.generation)
         send_signal(process, signal.SIGKILL)
 
-    def _say_where(self, seen: WatchedWorker) -> None:
-        """Say where a start waits, after a minute and then ever more rarely. Its limit may be hours."""
-        rank = seen.worker.place.rank
-        if (
-            seen.steps
-            or not seen.watched
-            or seen.worker.reported.stacks is None
-            or seen.quiet.quiet_ms < seen.next_word_ms
-        ):
-            return
-        seen.postpone_word()
-        frames = [each for each in seen.stack(MAX_WAIT_S) if not OURS.search(each)]
-        where = ", called from ".join(frames[::-1][:SHOWN_FRAMES]) or "a place that is not known"
-        text = "rank %d has shown no progress for %d s before its first step, and is at %s"
-        log.info(text, rank, seen.quiet.quiet_ms // 1000, where, extra=of_rank(self.generation, rank))
-
     def _report_unwatched(self, seen: WatchedWorker, at_ms: int) -> None:
         if seen.ended:
             return
@@ -248,7 +232,8 @@ class HangAlarm:
         self._context, self._generation, self._history, self._nodes = context, generation, history, nodes
         self._reported_ms = -ANSWER_MS
         self._alarm: tuple[tuple[int, int], ...] = ()
-        self._stacks: dict[int, tuple[str, ...]] | None = None
+        self._has_warned = False
+        self._has_logged_wait = False
 
     def update(self, seen: Mapping[int, WatchedWorker], at_ms: int) -> None:
         """Publish a report if the alarm has changed or another agent has asked. ``seen``: the workers, by pid."""
@@ -258,25 +243,33 @@ class HangAlarm:
         )
         asked = self.asked.is_set() and at_ms - self._reported_ms >= ANSWER_MS
         if not asked and alarm == self._alarm:
-            if not alarm and at_ms - self._reported_ms > 10 * ANSWER_MS:
-                self._stacks = None
             return
-        if alarm and not self._alarm:
-            log.warning("no progress on %s; asking what all ranks are doing", ranks([rank for rank, _ in alarm]))
-        elif self._alarm and not alarm:
-            log.warning("the ranks on this node make progress again")
+        self._log_change([each for each in seen.values() if each.overdue])
         self._alarm = alarm
         self.asked.clear()
         self._publish(seen, at_ms, alarm=bool(alarm))
 
+    def _log_change(self, overdue: list[WatchedWorker]) -> None:
+        """Log that an alarm begins or ends. Waiting for other ranks is normal while those evaluate or save."""
+        stuck = [each.worker.place.rank for each in overdue if not each.waits_for_ranks]
+        if stuck and not self._has_warned:
+            log.warning("no progress on %s; asking what all ranks are doing", ranks(stuck))
+            self._has_warned = True
+        elif overdue and not stuck and not self._has_logged_wait:
+            waiting = ranks([each.worker.place.rank for each in overdue])
+            log.info("long wait for other ranks on %s; asking what all ranks are doing", waiting)
+            self._has_logged_wait = True
+        elif self._has_warned and not overdue:
+            log.info("the ranks on this node make progress again")
+            self._has_warned = False
+
     def _publish(self, seen: Mapping[int, WatchedWorker], at_ms: int, *, alarm: bool) -> None:
-        if self._stacks is None:
-            end_s = time.monotonic() + STACKS_S
-            self._stacks = {pid: each.stack(end_s - time.monotonic()) for pid, each in seen.items()}
+        end_s = time.monotonic() + STACKS_S
+        stacks = {pid: each.stack(end_s - time.monotonic()) for pid, each in seen.items()}
         base_ms = timeout_ms(self._context.policy.detection.hang_timeout_s, self._history)
         overdue = [s.timeout_ms for s in seen.values() if s.overdue]
         me = self._context.me
-        observations = [s.observation(at_ms, self._stacks.get(pid, ())) for pid, s in seen.items()]
+        observations = [s.observation(at_ms, stacks[pid]) for pid, s in seen.items()]
         self.report = _fitting(
             HangReport(
                 generation=self._generation,

@@ -1,20 +1,36 @@
 """One worker as the watch sees it: its state, its progress, and how long it has made none."""
 
+from dataclasses import replace
 from typing import Literal
 
 from lmres.gemini.protocol.limits import round_limit_s
+from lmres.rendezvous.agent.detectors.pause_inspector import PauseInspector
 from lmres.rendezvous.workers.process import WorkerProcess
 from lmres.rendezvous.workers.proctree import read_process
 from lmres.rendezvous.workers.progress import PageView
-from lmres.rendezvous.workers.stacks import MAX_WAIT_S, read_stacks, sleep_left_ms
-from lmres.scout.hangs import report, timeout
-from lmres.scout.hangs.places import is_usual
-from lmres.scout.hangs.report import MAX_STACK_LINES, NOT_ARMED, WORK_PHASES, DevicePace, RankPace, WorkerObservation
-from lmres.scout.hangs.timeout import SET_UP_MS, History, Quiet, resume_timeout_ms, teaches, timeout_ms
+from lmres.rendezvous.workers.stacks import MAX_WAIT_S, StackReader
+from lmres.scout.hangs import timeout
+from lmres.scout.hangs.activity import Activity
+from lmres.scout.hangs.report import (
+    MAX_STACK_LINES,
+    NOT_ARMED,
+    WORK_PHASES,
+    DevicePace,
+    GroupObservation,
+    RankPace,
+    WorkerObservation,
+)
+from lmres.scout.hangs.timeout import (
+    SET_UP_MS,
+    History,
+    Quiet,
+    resume_timeout_ms,
+    short_timeout_ms,
+    teaches,
+    timeout_ms,
+)
 from lmres.system.stacks import innermost
 
-FIRST_WORD_MS = 60_000
-_BY_PLACE = ("user", "forward")  # the phases in which the limit depends on the place
 _SURE_STATES = frozenset("TtZX")
 """Process states that count at once. Other states change quickly, so they count only when seen twice in a row."""
 
@@ -43,13 +59,12 @@ class WatchedWorker:
         self.ended = False
         self.excused = False
         self.timeout_ms = 0
-        self.next_word_ms = FIRST_WORD_MS
-        """How long its set-up may be quiet before the log says where it is."""
+        self.pause = PauseInspector()
+        self._stack_reader: StackReader | None = None
         self._raw_state = ""
         self._first: PageView | None = None
         self._was_stopped = False
         """Whether the worker was stopped (SIGSTOP) during the current pause."""
-        self._at_usual: list[bool] = []  # what each look at its stack has found in the current pause
 
     def look(self, at_ms: int, *, excused: bool) -> None:
         """Read the worker's page and state, and learn from a pause that has just ended.
@@ -78,15 +93,13 @@ class WatchedWorker:
         self.problem = ""
         moved = self.view is None or _count(view) != _count(self.view)
         self._learn(self.quiet.saw(_count(view), view.event_ns // 1_000_000, at_ms))
-        self.view, self._at_usual = view, [] if moved else self._at_usual
+        self.view = view
+        if moved:
+            self.pause = PauseInspector()
         self._was_stopped = self.is_stopped or (self._was_stopped and not moved)
         if self._first is None and view.first_ns:
             self._first = view
             self._history.has_stepped = True
-
-    def postpone_word(self) -> None:
-        """Note that the log has said where the set-up waits."""
-        self.next_word_ms *= 4
 
     def learn_from_alarm(self) -> None:
         """Learn from the current pause if it has raised an alarm."""
@@ -99,46 +112,85 @@ class WatchedWorker:
             return
         if self._first is not None:
             if teaches(view.phase, stopped=self._was_stopped):
-                # A device or a backward may wait for the evaluation of another rank, and the second step may compile.
-                device = view.device or report.DeviceObservation(state="idle")
-                is_own = view.phase in _BY_PLACE and all(self._at_usual) and 2 * device.stall_ms < pause_ms
-                usual_ms = pause_ms if is_own else device.quiet_ms if device.state == "works" or is_alarm else 0
-                self._history.note(pause_ms, usual_ms if self.steps >= timeout.SETTLED_STEPS - 1 else 0)
+                self._history.note(pause_ms, self._own_stall_ms(view, pause_ms, is_alarm=is_alarm))
         elif not self._was_stopped:
             self._history.note_start(pause_ms, phase=view.phase, in_loop=view.in_loop)
 
-    def set_timeout(self, setting_s: float | Literal["auto"]) -> None:
-        """Set ``timeout_ms`` for what the worker is doing now."""
-        view, history, short_ms = self.view, self._history, None
-        if view is not None and self.is_resuming and not self.is_stopped and (view.in_loop or not self._is_replica):
-            short_ms = resume_timeout_ms(setting_s, history, phase=view.phase, in_loop=view.in_loop)
-        self.timeout_ms = short_ms or timeout_ms(
-            setting_s,
-            history,
-            phase=view.phase if view is not None else "start",
-            steps=self.steps,
-            stopped=self.is_stopped,
-            first_batch=view is not None and view.first_batch,
-        )
-        if self.is_resuming and not self.is_stopped:  # copying the state into the program shows no progress
-            self.timeout_ms += round(1000 * round_limit_s(self.worker.reported.restore_bytes))
-        stuck_ms, is_settled = timeout.auto_ms(history.usual_ms), self.steps >= timeout.SETTLED_STEPS
-        if setting_s == "auto" and is_settled and view is not None and self._is_stuck(view, stuck_ms):
-            self.timeout_ms = stuck_ms
+    def _own_stall_ms(self, view: PageView, pause_ms: int, *, is_alarm: bool) -> int:
+        """Return for how much of a pause the worker has looked stuck. Waits for other ranks do not count, because those
+        may evaluate. A stall that has raised an alarm counts in any case, so that a false alarm is not repeated."""
+        if self.steps < timeout.SETTLED_STEPS - 1:  # the second step may still compile
+            return 0
+        device = view.device
+        if device is not None and (device.state == "works" or (is_alarm and device.state == "waits")):
+            return device.quiet_ms
+        has_waited_for_device = device is not None and 2 * device.stall_ms >= pause_ms
+        if has_waited_for_device or self.pause.waits_for_ranks or self.pause.activity is not None:
+            return 0
+        return pause_ms - self.pause.worked_until_ms
 
-    def _is_stuck(self, view: PageView, limit_ms: int) -> bool:
-        """Return whether its device has stood still for this limit, or it has stayed at a usual place. The stack is
-        read twice in a pause: as soon as the pause could raise the limit, and when it has reached it."""
-        device, usual = view.device, self.worker.reported.usual_places
-        if device is not None and device.state != "idle" and device.quiet_ms >= limit_ms:
-            return True
-        if not usual or not self.watched or view.phase not in _BY_PLACE:
+    def set_timeout(self, setting_s: float | Literal["auto"]) -> None:
+        """Set ``timeout_ms`` for what the worker is doing now. This inspects a worker that has been quiet for long."""
+        view = self.view
+        phase = view.phase if view is not None else "start"
+        limit_ms = timeout_ms(setting_s, self._history, phase=phase, steps=self.steps, stopped=self.is_stopped)
+        restore_ms = 0
+        resume_ms = None
+        if self.is_resuming and not self.is_stopped:
+            # Copying the state into the program shows no progress.
+            restore_ms = round(1000 * round_limit_s(self.worker.reported.restore_bytes))
+            if view is not None and (view.in_loop or not self._is_replica):
+                resume_ms = resume_timeout_ms(setting_s, self._history, phase=phase, in_loop=view.in_loop)
+        if self.watched and not self.is_stopped:
+            # The usual places are known only after the first steps.
+            usual_places = self.worker.reported.usual_places if self.steps >= timeout.SETTLED_STEPS else None
+            self.pause.update(
+                self._pid,
+                self._reader(),
+                quiet_ms=self.quiet.quiet_ms,
+                phase=phase,
+                usual_places=usual_places,
+                long_timeout_ms=limit_ms,
+            )
+        if setting_s == "auto":
+            self.timeout_ms = self._automatic_timeout_ms(limit_ms, resume_ms) + restore_ms
+        else:
+            self.timeout_ms = (resume_ms or limit_ms) + restore_ms
+
+    def _automatic_timeout_ms(self, long_ms: int, resume_ms: int | None) -> int:
+        """Return the short timeout if there is evidence that the worker is stuck, and otherwise the long one."""
+        if self.state == "t" or self.pause.activity is Activity.DEBUGGER:
+            return max(long_ms, SET_UP_MS)
+        if resume_ms is not None:
+            long_ms = max(long_ms, resume_ms)
+            short_ms = resume_ms
+        elif self.steps >= timeout.SETTLED_STEPS:
+            short_ms = short_timeout_ms(self._history)
+            device = self.view.device if self.view is not None else None
+            is_device_stuck = device is not None and device.state != "idle" and device.quiet_ms >= short_ms
+            if is_device_stuck or self.is_stopped:
+                return short_ms
+        else:
+            return long_ms
+        if self.pause.is_stuck:
+            return min(long_ms, self.pause.worked_until_ms + short_ms)
+        return long_ms
+
+    @property
+    def activity(self) -> Activity | None:
+        """The sign of work that keeps this quiet worker from counting as hung. None if there is none."""
+        if self.overdue or not self.watched or self.is_stopped:
+            return None
+        return self.pause.activity or self.pause.last_activity
+
+    @property
+    def waits_for_ranks(self) -> bool:
+        """Whether the worker, or its device, is known to wait for other ranks."""
+        if self.view is None or self.is_stopped:
             return False
-        due_ms = limit_ms if self._at_usual else max(timeout.FIRST_LOOK_MS, self._history.usual_ms)
-        if self._at_usual in ([], [True]) and self.quiet.quiet_ms >= due_ms:
-            # A sleep that outlasts the long limit ends as a hang wherever it is.
-            self._at_usual.append(sleep_left_ms(self._pid) > self.timeout_ms or is_usual(self.stack(MAX_WAIT_S), usual))
-        return self._at_usual == [True, True]
+        device = self.view.device
+        is_device_waiting = device is not None and device.state == "waits"
+        return is_device_waiting or self.view.phase == "collective" or self.pause.waits_for_ranks
 
     @property
     def is_resuming(self) -> bool:
@@ -218,18 +270,43 @@ class WatchedWorker:
             phase_ms=max(0, at_ms - view.phase_ns // 1_000_000) if view is not None and view.phase_ns else 0,
             quiet_ms=self.quiet.quiet_ms,
             state=self.state,
-            groups=view.groups if view is not None and not blind else (),
+            groups=_groups(view) if view is not None and not blind else (),
             stack=innermost(stack, MAX_STACK_LINES),
             blind=blind[:200],
             timeout_ms=self.timeout_ms,
             on_way_back=self.is_resuming,
             device=view.device if view is not None and not blind else None,
+            activity="" if self.activity is None else self.activity.value,
         )
 
     def stack(self, timeout_s: float) -> tuple[str, ...]:
-        """Return the stack of the process that trains; empty if it can not write it in this time."""
-        channel = self.worker.reported.stacks
-        return read_stacks(self._pid, *channel, timeout_s) if channel and not self.ended and timeout_s > 0 else ()
+        """Return the stack of the main thread, or an empty tuple if it cannot be read in this time."""
+        reader = self._reader()
+        if reader is None or self.ended or timeout_s <= 0:
+            return ()
+        timeout_s = min(timeout_s, MAX_WAIT_S)
+        if (stacks := reader.inspect(timeout_s)) is not None:
+            return stacks.main.frames
+        # This can crash the worker. But it has exceeded its timeout and waits for nobody, so it is about to be stopped.
+        if self.overdue and not self.waits_for_ranks:
+            return reader.force_main_stack(timeout_s)
+        return self.pause.frames
+
+    def _reader(self) -> StackReader | None:
+        if self._stack_reader is None and (channel := self.worker.reported.stacks) is not None:
+            self._stack_reader = StackReader(self._pid, *channel)
+        return self._stack_reader
+
+
+def _groups(view: PageView) -> tuple[GroupObservation, ...]:
+    """Return the worker's process groups. The end of DDP's gradient reductions is not recorded, but in a backward on a
+    CPU those of earlier steps are certainly complete, so the worker does not wait for them."""
+    groups = []
+    for group in view.groups:
+        is_of_earlier_step = bool(group.recent) and group.recent[-1].step < view.step
+        is_complete = view.phase == "backward" and group.started is None and is_of_earlier_step
+        groups.append(replace(group, left=group.entered) if is_complete else group)
+    return tuple(groups)
 
 
 def _count(view: PageView) -> int:

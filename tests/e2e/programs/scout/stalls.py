@@ -1,7 +1,7 @@
 """DDP training whose first workers stand still: ``stalls.py cpu|cuda``.
 
-``STALLS`` has words ``STEP:RANKS:HOW``. An evaluation, a pause or the input takes ``PAUSE_S``; the others never end.
-The loss is read every ``LOG_EVERY`` steps.
+``STALLS`` has words ``STEP:RANKS:HOW``. An evaluation, a pause, a spin or the input takes ``PAUSE_S``; the others never
+end. The loss is read every ``LOG_EVERY`` steps.
 """
 
 import os
@@ -22,6 +22,8 @@ if DEVICE == "cuda":
     import fakecuda
 PAUSE_S, LOG_EVERY = float(os.environ.get("PAUSE_S", "0")), int(os.environ.get("LOG_EVERY", "1"))
 STALLS = [word.replace("_", " ").split(":") for word in os.environ.get("STALLS", "").split()]
+FIRST_LOCK, SECOND_LOCK = threading.Lock(), threading.Lock()
+TAKE_LOCKS, HAS_SECOND_LOCK = threading.Event(), threading.Event()
 
 
 def is_due(how, step):
@@ -37,8 +39,33 @@ def helper(step):
     if is_due("socket", step):
         ends = socket.socketpair()
         ends[0].recv(1)
-    while is_due("spin", step):
-        sum(range(10**10))  # holds the interpreter lock
+    if is_due("spin", step):
+        end_s = time.monotonic() + PAUSE_S
+        while time.monotonic() < end_s:
+            sum(range(10**8))  # holds the interpreter lock
+    if is_due("locks", step):
+        FIRST_LOCK.acquire()
+        TAKE_LOCKS.set()
+        HAS_SECOND_LOCK.wait()
+        SECOND_LOCK.acquire()
+
+
+def take_locks_in_the_other_order():
+    TAKE_LOCKS.wait()
+    with SECOND_LOCK:
+        HAS_SECOND_LOCK.set()
+        FIRST_LOCK.acquire()
+
+
+def poll_for_ever():
+    """Idle like the monitor thread of a progress bar or a tracker."""
+    while not threading.Event().wait(0.5):
+        pass
+
+
+def backward_hook(step):
+    if is_due("hook", step):
+        threading.Event().wait()
 
 
 def evaluate(model, batches=1):
@@ -70,6 +97,8 @@ class Net(nn.Linear):
 
 def main():
     dist.init_process_group("nccl" if DEVICE == "cuda" else "gloo")
+    for target in (take_locks_in_the_other_order, poll_for_ever):
+        threading.Thread(target=target, daemon=True).start()
     torch.manual_seed(0)
     net = Net(8, 8).to(DEVICE)
     model = nn.parallel.DistributedDataParallel(net)
@@ -77,6 +106,8 @@ def main():
     for step, x in batches():
         helper(step)
         loss = model(x, step).square().mean()
+        if DEVICE == "cpu":
+            loss.register_hook(lambda _, step=step: backward_hook(step))
         loss.backward()
         optimizer.step()
         optimizer.zero_grad()

@@ -1,0 +1,121 @@
+"""Answer the agent's requests for the Python stacks of this worker, without any risk for the interpreter.
+
+A background thread waits for a signal that the agent sends to that thread alone, so no system call of the program is
+interrupted. The thread reads the frames while it holds the GIL, so no frame can change meanwhile.
+
+The thread cannot answer while native code holds the GIL. For that case ``faulthandler`` handles the same signal in the
+main thread. It reads frames without a lock and can crash a running interpreter (CPython issues 116008 and 140815), so
+the agent uses it only on a worker that has exceeded its timeout. See ``lmres.rendezvous.workers.stacks``.
+"""
+
+import _thread
+import contextlib
+import faulthandler
+import fcntl
+import os
+import resource
+import signal
+import threading
+from collections.abc import Callable
+from pathlib import Path
+from types import FrameType
+
+from lmres.link.stacks import (
+    INSPECTOR_THREAD,
+    MAX_FRAMES,
+    MAX_THREADS,
+    OMITTED_FRAMES,
+    STACKS_FILE,
+    ThreadStack,
+    WorkerStacks,
+)
+from lmres.system import linux
+from lmres.system.thread_frames import current_frames
+
+SIGNAL = int(signal.SIGRTMAX) - 3
+_HIGHEST_DESCRIPTOR = 1024
+_DESCRIPTORS_ABOVE = 32
+_START_TIMEOUT_S = 10.0
+
+
+def start_inspector(uses_gpu: Callable[[], bool]) -> int:
+    """Start the thread that answers requests for stacks, and return the descriptor that it writes to.
+
+    Raises:
+        OSError: No file could be created.
+        RuntimeError: No thread could be started.
+    """
+    descriptor = _create_file()
+    faulthandler.register(SIGNAL, file=descriptor, all_threads=False, chain=False)
+    os.register_at_fork(after_in_child=lambda: faulthandler.unregister(SIGNAL))  # the file belongs to the parent
+    is_ready = threading.Event()
+    # The thread inherits the mask, so it never takes a signal of the program. ``threading`` does not list it.
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+    try:
+        _thread.start_new_thread(_serve, (descriptor, uses_gpu, is_ready))
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+    is_ready.wait(_START_TIMEOUT_S)
+    return descriptor
+
+
+def other_thread_stacks() -> dict[int, ThreadStack]:
+    """Return the stack of each Python thread except the calling one, by its ``threading`` identifier."""
+    # Not ``threading.enumerate``: it takes a lock, which a thread of a deadlocked program may hold.
+    threads: dict[int, threading.Thread] = vars(threading)["_active"].copy()
+    frames = current_frames()
+    del frames[_thread.get_ident()]  # a frame that refers to itself would keep the variables of all others alive
+    stacks = {}
+    for ident, frame in frames.items():
+        thread = threads.get(ident)
+        stacks[ident] = ThreadStack(
+            frames=_format_frames(frame),
+            name="" if thread is None else thread.name,
+            native_id=getattr(thread, "native_id", None) or 0,
+            instruction=frame.f_lasti,
+        )
+    return stacks
+
+
+def _create_file() -> int:
+    """Create the file for the answers. Its descriptor is high, because some programs close all low ones."""
+    memory = linux.memfd_create(STACKS_FILE)
+    try:
+        limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+        highest = _HIGHEST_DESCRIPTOR if limit == resource.RLIM_INFINITY else min(limit, _HIGHEST_DESCRIPTOR)
+        descriptor = fcntl.fcntl(memory, fcntl.F_DUPFD_CLOEXEC, max(3, highest - _DESCRIPTORS_ABOVE))
+    finally:
+        os.close(memory)
+    fcntl.fcntl(descriptor, fcntl.F_SETFL, fcntl.fcntl(descriptor, fcntl.F_GETFL) | os.O_APPEND)
+    return descriptor
+
+
+def _serve(descriptor: int, uses_gpu: Callable[[], bool], is_ready: threading.Event) -> None:
+    original_file = os.fstat(descriptor)
+    with contextlib.suppress(OSError):  # without the name the agent gets no stacks, and reports that
+        Path("/proc/thread-self/comm").write_text(INSPECTOR_THREAD)
+    is_ready.set()
+    while True:
+        signal.sigwait({SIGNAL})
+        answer = _inspect(uses_gpu()).encode()
+        # A late answer must not go into a file of the program, which may have closed and reused the descriptor.
+        with contextlib.suppress(OSError):
+            if os.path.samestat(os.fstat(descriptor), original_file):
+                os.write(descriptor, answer)
+
+
+def _inspect(uses_gpu: bool) -> WorkerStacks:
+    stacks = other_thread_stacks()
+    main = stacks.pop(threading.main_thread().ident or 0, ThreadStack(frames=()))
+    return WorkerStacks(main=main, others=tuple(stacks.values())[:MAX_THREADS], uses_gpu=uses_gpu)
+
+
+def _format_frames(innermost: FrameType) -> tuple[str, ...]:
+    frames: list[str] = []
+    frame: FrameType | None = innermost
+    while frame is not None and len(frames) < MAX_FRAMES:
+        frames.append(f"{frame.f_code.co_filename}:{frame.f_lineno or 0} {frame.f_code.co_name}")
+        frame = frame.f_back
+    if frame is not None:
+        frames.append(OMITTED_FRAMES)
+    return tuple(reversed(frames))

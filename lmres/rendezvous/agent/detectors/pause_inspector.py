@@ -1,0 +1,79 @@
+"""Inspect a quiet worker at intervals, to find out for how long it has shown no sign of work."""
+
+from collections.abc import Collection
+
+from lmres.rendezvous.workers.stacks import StackReader
+from lmres.rendezvous.workers.threads import sample_worker
+from lmres.scout.hangs import timeout
+from lmres.scout.hangs.activity import Activity, WorkerSample, sign_of_work, waits_in_collective
+
+
+class PauseInspector:
+    """What the inspections of one pause have shown. Times are counted from the start of the pause.
+
+    Attributes:
+        activity: The sign of work in the newest inspection. None if there was none.
+        last_activity: The newest sign of work in this pause.
+        worked_until_ms: When the newest sign of work was seen, or 0.
+        is_stuck: The two newest inspections agree that the worker looks stuck.
+        stays_in_place: The two newest inspections have found the main thread on the same line.
+        waits_for_ranks: The newest inspection has found the main thread in a collective.
+    """
+
+    def __init__(self) -> None:
+        self.activity: Activity | None = None
+        self.last_activity: Activity | None = None
+        self.worked_until_ms = 0
+        self.is_stuck = False
+        self.stays_in_place = False
+        self.waits_for_ranks = False
+        self._sample: WorkerSample | None = None
+        self._due_ms = timeout.FIRST_LOOK_MS
+
+    @property
+    def frames(self) -> tuple[str, ...]:
+        """The main thread's stack in the newest inspection that the worker has answered."""
+        return () if self._sample is None else self._sample.main.frames
+
+    def update(
+        self,
+        pid: int,
+        reader: StackReader | None,
+        *,
+        quiet_ms: int,
+        phase: str,
+        usual_places: Collection[int] | None,
+        long_timeout_ms: int,
+    ) -> None:
+        """Inspect the worker if that is due.
+
+        Args:
+            pid: The process that trains.
+            reader: Reads its stacks. None if it offers none.
+            quiet_ms: The length of the pause so far.
+            phase: The phase of its main thread.
+            usual_places: The checksums of the places that its steps visit. None: every place counts as usual.
+            long_timeout_ms: The timeout of a worker that shows signs of work.
+        """
+        if quiet_ms < self._due_ms:
+            return
+        self._due_ms = quiet_ms + timeout.FIRST_LOOK_MS // 2
+        stacks = None if reader is None else reader.inspect()
+        sample = None if stacks is None else sample_worker(pid, stacks, quiet_ms)
+        if sample is None:
+            # The progress page alone shows a wait in a collective. Any other work in this time will show in the
+            # counters of the next sample, so a worker that is only slow to answer does not restart the short timeout.
+            self.waits_for_ranks = phase == "collective"
+            self.is_stuck = self.waits_for_ranks
+            self.activity = None if self.is_stuck else Activity.NOT_INSPECTED
+            return
+        self.activity = sign_of_work(
+            self._sample or sample, sample, phase=phase, usual_places=usual_places, long_timeout_ms=long_timeout_ms
+        )
+        self.waits_for_ranks = waits_in_collective(sample, phase)
+        self.is_stuck = self.activity is None and self._sample is not None
+        self.stays_in_place = sample.main.frames == self.frames
+        self._sample = sample
+        if self.activity is not None:
+            self.last_activity = self.activity
+            self.worked_until_ms = quiet_ms

@@ -1,0 +1,76 @@
+"""Tell the user early where a quiet worker is, if its timeout is still far away."""
+
+import logging
+
+from lmres.rendezvous.agent.context import of_rank
+from lmres.rendezvous.agent.detectors.pause_inspector import PauseInspector
+from lmres.rendezvous.agent.detectors.watched_worker import WatchedWorker
+from lmres.scout.hangs import timeout
+from lmres.scout.hangs.activity import Activity
+from lmres.scout.hangs.timeout import History
+from lmres.system.stacks import OURS, program_frame
+
+log = logging.getLogger("lmres")
+
+BACKOFF = 4
+"""The next notice about the same pause comes when the pause is this many times as long."""
+SHOWN_FRAMES = 4
+
+
+class PauseNotices:
+    """Logs long pauses of this node's workers. A pause that the program has already survived is not logged again."""
+
+    def __init__(self, generation: int, history: History) -> None:
+        self._generation = generation
+        self._history = history
+        self._last_notice: dict[int, tuple[PauseInspector, int]] = {}
+        """By rank: the pause of its last notice, and how long that pause was then."""
+
+    def update(self, watched: WatchedWorker) -> None:
+        """Log a notice about this worker if one is due."""
+        rank = watched.worker.place.rank
+        quiet_ms = watched.quiet.quiet_ms
+        due_ms = min(max(timeout.AUTO_LEAST_MS, 2 * self._history.longest_ms), timeout.AUTO_MOST_MS // 2)
+        noticed_pause, noticed_ms = self._last_notice.get(rank, (None, 0))
+        if noticed_pause is watched.pause:
+            due_ms = BACKOFF * noticed_ms
+        if quiet_ms < due_ms:
+            return
+        if not watched.watched or watched.overdue or watched.activity is Activity.DEBUGGER:
+            return
+        has_logged = self._log_pause(watched) if watched.steps else self._log_start(watched)
+        if has_logged:
+            self._last_notice[rank] = (watched.pause, quiet_ms)
+
+    def _log_pause(self, watched: WatchedWorker) -> bool:
+        """Warn about the rank that does the work, not about the ranks that wait for it."""
+        if watched.activity is None or watched.waits_for_ranks:
+            return False
+        rank = watched.worker.place.rank
+        log.warning(
+            "rank %d has been paused for %d s at %s. It %s, so it keeps running; it counts as hung after %d s "
+            "(detection.hang_timeout_s)",
+            rank,
+            watched.quiet.quiet_ms // 1000,
+            program_frame(watched.pause.frames) or "an unknown line",
+            watched.activity.value,
+            watched.timeout_ms // 1000,
+            extra=of_rank(self._generation, rank),
+        )
+        return True
+
+    def _log_start(self, watched: WatchedWorker) -> bool:
+        """Say where the setup is, because its timeout is hours. Imports that advance are no news."""
+        frames = [frame for frame in watched.pause.frames if not OURS.search(frame)]
+        is_importing = any(frame.startswith("<frozen importlib") for frame in frames)
+        if not frames or (is_importing and not watched.pause.stays_in_place):
+            return False
+        rank = watched.worker.place.rank
+        log.info(
+            "rank %d has spent %d s in one part of its setup, before its first step; it is at %s",
+            rank,
+            watched.quiet.quiet_ms // 1000,
+            ", called from ".join(reversed(frames[-SHOWN_FRAMES:])),
+            extra=of_rank(self._generation, rank),
+        )
+        return True

@@ -1,0 +1,199 @@
+"""Read from ``/proc`` what the threads of a worker are doing. Nothing here affects the worker.
+
+The system call in which a thread is blocked is visible only with the permission to trace the worker, which a parent
+normally has. Without it, the kind of wait is ``unknown``, and the worker is never taken for deadlocked.
+"""
+
+import contextlib
+import os
+import socket
+import struct
+import time
+from dataclasses import dataclass
+from pathlib import Path
+
+import psutil
+
+from lmres.link.stacks import ThreadStack, WorkerStacks
+from lmres.scout.hangs.activity import ThreadSample, Wait, WorkerSample
+from lmres.system import linux
+
+_MS_PER_TICK = 1000 // os.sysconf("SC_CLK_TCK")
+_TIMESPEC = struct.Struct("@ll")
+_PEER_CREDENTIALS = struct.Struct("@iII")  # pid, uid, gid
+_TIMER_ABSTIME = 1
+_FUTEX_WAIT_BITSET = 9
+_FUTEX_COMMAND_MASK = 0x7F
+_FUTEX_PRIVATE = 0x80
+_FUTEX_CLOCK_REALTIME = 0x100
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _SystemCalls:
+    """The numbers of the system calls that can block without waiting for anything outside the process."""
+
+    futex: int
+    clock_nanosleep: int
+    recvfrom: int
+
+
+_GENERIC = _SystemCalls(futex=98, clock_nanosleep=115, recvfrom=207)
+_SYSTEM_CALLS = {
+    "x86_64": _SystemCalls(futex=202, clock_nanosleep=230, recvfrom=45),
+    "aarch64": _GENERIC,
+    "riscv64": _GENERIC,
+    "loongarch64": _GENERIC,
+}.get(os.uname().machine)
+
+
+def thread_ids(pid: int) -> list[int]:
+    """Return the ids of a process's threads, or an empty list if the process is gone."""
+    try:
+        return [int(entry.name) for entry in Path(f"/proc/{pid}/task").iterdir()]
+    except OSError:
+        return []
+
+
+def read_status(pid: int, thread_id: int) -> dict[str, str]:
+    """Return the fields of a thread's ``status`` file, or an empty dict if the thread is gone."""
+    return _read_fields(pid, thread_id, "status")
+
+
+def sample_worker(pid: int, stacks: WorkerStacks, at_ms: int) -> WorkerSample | None:
+    """Combine the Python stacks of a worker with the kernel's view of its threads. None if the worker is gone."""
+    children = _descendants(pid)
+    unmatched = list(stacks.others)
+    by_native_id = {stack.native_id: stack for stack in stacks.others}
+    main = None
+    others = []
+    for thread_id in thread_ids(pid):
+        status = read_status(pid, thread_id)
+        native_id = int(status.get("NSpid", str(thread_id)).split()[-1])  # the worker may have its own PID namespace
+        stack = stacks.main if thread_id == pid else by_native_id.get(native_id)
+        sample = _sample_thread(pid, thread_id, status, stack, has_children=bool(children))
+        if sample is None:
+            continue
+        if thread_id == pid:
+            main = sample
+            continue
+        others.append(sample)
+        if stack is not None:
+            unmatched.remove(stack)
+    if main is None:
+        return None
+    others += [ThreadSample(thread_id=0, stack=stack) for stack in unmatched]
+    return WorkerSample(
+        at_ms=at_ms,
+        main=main,
+        others=tuple(others),
+        uses_gpu=stacks.uses_gpu,
+        children_cpu_ms=sum(map(_cpu_ms, children)),
+    )
+
+
+def _sample_thread(
+    pid: int, thread_id: int, status: dict[str, str], stack: ThreadStack | None, *, has_children: bool
+) -> ThreadSample | None:
+    stat = _read(pid, thread_id, "stat").rpartition(")")[2].split()
+    if not stat:
+        return None
+    io_counters = _read_fields(pid, thread_id, "io")
+    wait: Wait = "unknown"
+    wait_left_ms = None
+    if stack is not None:
+        wait, wait_left_ms = _read_wait(pid, thread_id, has_children=has_children)
+    return ThreadSample(
+        thread_id=thread_id,
+        stack=stack,
+        wait=wait,
+        wait_left_ms=wait_left_ms,
+        cpu_ms=(int(stat[11]) + int(stat[12])) * _MS_PER_TICK,
+        page_faults=int(stat[7]) + int(stat[9]),
+        wakeups=int(status.get("voluntary_ctxt_switches", 0)),
+        io_bytes=int(io_counters.get("rchar", 0)) + int(io_counters.get("wchar", 0)),
+    )
+
+
+def _read_wait(pid: int, thread_id: int, *, has_children: bool) -> tuple[Wait, int | None]:
+    """Return what a thread waits for, and the milliseconds until the wait times out, if it has a deadline."""
+    words = _read(pid, thread_id, "syscall").split()
+    if not words or _SYSTEM_CALLS is None:
+        return "unknown", None
+    if words[0] == "running":
+        return "running", None
+    number = int(words[0])
+    arguments = [int(word, 16) for word in words[1:]]
+    if number == _SYSTEM_CALLS.clock_nanosleep:
+        clock, flags, address = arguments[:3]
+        if flags & _TIMER_ABSTIME:
+            return "sleep", _time_left_ms(pid, address, clock)
+        return "sleep", None
+    if number == _SYSTEM_CALLS.futex:
+        operation = arguments[1]
+        address = arguments[3]
+        if not operation & _FUTEX_PRIVATE:  # another process can release it
+            return "external", None
+        if address and operation & _FUTEX_COMMAND_MASK == _FUTEX_WAIT_BITSET:
+            clock = time.CLOCK_REALTIME if operation & _FUTEX_CLOCK_REALTIME else time.CLOCK_MONOTONIC
+            return "lock", _time_left_ms(pid, address, clock)
+        return "lock", None
+    if number == _SYSTEM_CALLS.recvfrom and not has_children and _is_connected_to_itself(pid, arguments[0]):
+        return "lock", None
+    return "external", None
+
+
+def _time_left_ms(pid: int, address: int, clock: int) -> int | None:
+    """Return the time until the deadline that is stored at this address of the worker. None if it cannot be read."""
+    try:
+        with open(f"/proc/{pid}/mem", "rb", buffering=0) as memory:
+            seconds, nanoseconds = _TIMESPEC.unpack(os.pread(memory.fileno(), _TIMESPEC.size, address))
+        return max(0, round(1000 * (seconds + nanoseconds / 1e9 - time.clock_gettime(clock))))
+    except (OSError, OverflowError, struct.error):
+        return None
+
+
+def _is_connected_to_itself(pid: int, descriptor: int) -> bool:
+    """Return whether the process has created both ends of this socket, so that only its own threads can answer."""
+    if socket.getdefaulttimeout() is not None:  # a socket object would then make the worker's socket non-blocking
+        return False
+    try:
+        copy = linux.copy_descriptor(pid, descriptor)
+    except OSError:
+        return False
+    try:
+        connection = socket.socket(fileno=copy)
+    except OSError:
+        os.close(copy)
+        return False
+    with connection:
+        if connection.family != socket.AF_UNIX:
+            return False
+        credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER_CREDENTIALS.size)
+    return bool(_PEER_CREDENTIALS.unpack(credentials)[0] == pid)
+
+
+def _descendants(pid: int) -> list[psutil.Process]:
+    try:
+        return psutil.Process(pid).children(recursive=True)
+    except psutil.Error:
+        return []
+
+
+def _cpu_ms(process: psutil.Process) -> int:
+    """Return the processor time of a process and of its children that have ended."""
+    with contextlib.suppress(psutil.Error):
+        times = process.cpu_times()
+        return round(1000 * (times.user + times.system + times.children_user + times.children_system))
+    return 0
+
+
+def _read_fields(pid: int, thread_id: int, name: str) -> dict[str, str]:
+    lines = (line.partition(":") for line in _read(pid, thread_id, name).splitlines())
+    return {key: value.strip() for key, _, value in lines}
+
+
+def _read(pid: int, thread_id: int, name: str) -> str:
+    try:
+        return Path(f"/proc/{pid}/task/{thread_id}/{name}").read_text(errors="replace")
+    except OSError:
+        return ""

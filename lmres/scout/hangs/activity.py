@@ -1,0 +1,189 @@
+"""Decide whether a quiet worker shows a sign of work, from two samples of its threads.
+
+Silence alone is not a hang. A worker looks stuck only in one of two situations, and everything else is a sign of work:
+
+- **It waits in a collective,** and the backend transfers no data.
+- **It is deadlocked.** Its main thread is blocked at a usual place (``places``) on a lock of its own process, and no
+  other thread and no child process is working, so nobody is going to release the lock.
+
+Two kinds of wait count like such a lock. A sleep that outlasts the long timeout would end as a hang wherever it is. And
+a host that waits for its GPU spins, so processor time alone proves nothing on a line that every step executes.
+"""
+
+import re
+from collections.abc import Collection
+from dataclasses import dataclass
+from enum import Enum
+from typing import Literal
+
+from lmres.link.stacks import ThreadStack
+from lmres.scout.hangs import places
+from lmres.system.stacks import OURS
+
+BUSY_PERCENT = 5
+"""The share of a core above which a background thread or the child processes count as working."""
+BULK_BYTES = 64 << 10
+"""Less I/O between two samples may be a heartbeat or a log line of a background thread."""
+ALLOCATING_FAULTS = 100
+"""A thread with this many page faults between two samples does more than poll its GPU."""
+
+_DEBUGGER = re.compile(r"/bdb\.py:\d+ ")
+_AUTOGRAD_ENGINE = re.compile(r"/torch/autograd/[^/]+$")
+
+Wait = Literal["running", "lock", "sleep", "external", "unknown"]
+"""What a thread is blocked on. ``lock``: something that only a thread of the same process can release. ``external``: a
+file, a socket, a pipe or another process."""
+
+
+class Activity(Enum):
+    """A reason why a quiet worker does not count as stuck. The value completes the sentence "The worker ..."."""
+
+    RUNS = "is running code"
+    SLEEPS = "sleeps"
+    WAITS_FOR_IO = "waits for I/O or for another process"
+    RARE_PLACE = "is in code that ordinary steps do not run"
+    THREAD_WORKS = "has a thread that is working"
+    CHILD_WORKS = "has a child process that is working"
+    TRANSFERS = "is transferring data"
+    DEBUGGER = "is stopped in a debugger"
+    NOT_INSPECTED = "cannot be inspected, for example because native code holds the GIL"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ThreadSample:
+    """One thread at one moment. The counters are totals since the thread started.
+
+    Attributes:
+        thread_id: The kernel's id, or 0 for a Python stack whose thread is unknown.
+        stack: None for a thread that runs only native code.
+        wait_left_ms: The time until the wait times out. None if it has no known deadline.
+        wakeups: How often the thread has blocked.
+    """
+
+    thread_id: int
+    stack: ThreadStack | None = None
+    wait: Wait = "unknown"
+    wait_left_ms: int | None = None
+    cpu_ms: int = 0
+    page_faults: int = 0
+    wakeups: int = 0
+    io_bytes: int = 0
+
+    @property
+    def frames(self) -> tuple[str, ...]:
+        return () if self.stack is None else self.stack.frames
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WorkerSample:
+    """The threads and child processes of a worker at one moment."""
+
+    at_ms: int
+    main: ThreadSample
+    others: tuple[ThreadSample, ...] = ()
+    uses_gpu: bool = False
+    children_cpu_ms: int = 0
+
+
+def sign_of_work(
+    before: WorkerSample,
+    now: WorkerSample,
+    *,
+    phase: str,
+    usual_places: Collection[int] | None,
+    long_timeout_ms: int,
+) -> Activity | None:
+    """Return what shows that the worker is working, or None if it looks stuck.
+
+    Args:
+        before: The previous sample of the same pause. For the first sample, pass ``now`` again.
+        now: The newest sample.
+        phase: The phase of the main thread.
+        usual_places: The checksums of the places that ordinary steps visit. None: every place counts as usual.
+        long_timeout_ms: The timeout of a worker that shows signs of work.
+    """
+    if any(_DEBUGGER.search(frame) for frame in now.main.frames):
+        return Activity.DEBUGGER
+    earlier = {thread.thread_id: thread for thread in before.others}
+    threads = [(earlier.get(thread.thread_id, thread), thread) for thread in now.others if not _is_ours(thread)]
+    busy_ms = max(20, (now.at_ms - before.at_ms) * BUSY_PERCENT // 100)  # the kernel counts in ticks of 10 ms
+    busy_threads = [new for old, new in threads if _is_busy(old, new, busy_ms, uses_gpu=now.uses_gpu)]
+    if waits_in_collective(now, phase):
+        # The threads of the program do not help a collective. Those of the backend were started by native code.
+        is_backend_busy = any(thread.stack is None or not thread.stack.name for thread in busy_threads)
+        return Activity.TRANSFERS if is_backend_busy else None
+    if (activity := _main_thread_activity(before, now, usual_places, long_timeout_ms)) is not None:
+        return activity
+    if busy_threads or any(_is_on_a_task(thread, usual_places, long_timeout_ms) for _, thread in threads):
+        return Activity.THREAD_WORKS
+    if now.children_cpu_ms - before.children_cpu_ms >= busy_ms:
+        return Activity.CHILD_WORKS
+    return None
+
+
+def waits_in_collective(sample: WorkerSample, phase: str) -> bool:
+    """Return whether the main thread waits for other ranks.
+
+    DDP waits for its gradient reductions at the end of the backward, in C++. On a CPU the main thread runs the backward
+    itself, so there it can be blocked inside the autograd engine for no other reason.
+    """
+    if phase != "backward":
+        return phase == "collective"
+    frames = [frame for frame in sample.main.frames if not OURS.search(frame)]
+    is_in_engine = bool(frames) and _AUTOGRAD_ENGINE.search(frames[-1]) is not None
+    return is_in_engine and not sample.uses_gpu and sample.main.wait == "lock"
+
+
+def _main_thread_activity(
+    before: WorkerSample, now: WorkerSample, usual_places: Collection[int] | None, long_timeout_ms: int
+) -> Activity | None:
+    main = now.main
+    place = "usual line" if usual_places is None else places.classify(main.frames, usual_places)
+    polls_gpu = now.uses_gpu and place == "usual line" and _may_poll_gpu(before.main, main)
+    has_run = (main.cpu_ms, main.wakeups, main.stack) != (before.main.cpu_ms, before.main.wakeups, before.main.stack)
+    if (has_run or main.wait == "running") and not polls_gpu:
+        return Activity.RUNS
+    if main.wait == "unknown":
+        return Activity.NOT_INSPECTED
+    if main.wait == "external":
+        return Activity.WAITS_FOR_IO
+    if _wakes_by_itself(main, long_timeout_ms):
+        return Activity.SLEEPS
+    if place == "rare" and main.wait != "sleep":
+        return Activity.RARE_PLACE
+    return None
+
+
+def _wakes_by_itself(thread: ThreadSample, within_ms: int) -> bool:
+    """Return whether the thread sleeps, and will wake up in time. The timeout of a native wait, such as that of a
+    collective, is only a safety net, so it does not make the wait a sleep."""
+    if thread.wait == "sleep":
+        return thread.wait_left_ms is None or thread.wait_left_ms <= within_ms
+    is_timed = thread.wait_left_ms is not None and thread.wait_left_ms <= within_ms
+    return is_timed and places.is_in_python_wait(thread.frames)
+
+
+def _is_busy(before: ThreadSample, now: ThreadSample, busy_ms: int, *, uses_gpu: bool) -> bool:
+    """Return whether a background thread has moved data, or has computed for at least ``busy_ms``."""
+    if now.io_bytes - before.io_bytes >= BULK_BYTES:
+        return True
+    return now.cpu_ms - before.cpu_ms >= busy_ms and not (uses_gpu and _may_poll_gpu(before, now))
+
+
+def _may_poll_gpu(before: ThreadSample, now: ThreadSample) -> bool:
+    """Return whether the thread has stayed in one native call, and has allocated no memory there."""
+    return now.stack == before.stack and now.page_faults - before.page_faults < ALLOCATING_FAULTS
+
+
+def _is_on_a_task(thread: ThreadSample, usual_places: Collection[int] | None, long_timeout_ms: int) -> bool:
+    """Return whether a background thread is neither where it idles in ordinary steps, nor blocked itself."""
+    if not thread.frames or places.is_idle_stack(thread.frames, usual_places or ()):
+        return False
+    return thread.wait not in ("lock", "sleep") or _wakes_by_itself(thread, long_timeout_ms)
+
+
+def _is_ours(thread: ThreadSample) -> bool:
+    """Return whether the thread belongs to lmres. One without a name may be autograd's, in a wrapper of lmres."""
+    if thread.stack is None:
+        return False
+    return thread.stack.name.startswith("lmres-") or all(OURS.search(frame) for frame in thread.frames)
