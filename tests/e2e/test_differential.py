@@ -31,7 +31,7 @@ ODD_NUMBERS = (
 PAUSE_NOTICE = re.compile(r"rank (\d) has been paused for \d+ s at (.*?)\. It ")
 ORDINARY = re.compile(
     r"this agent is |the run is protected|the run has succeeded|long wait for other ranks|.* before its first step;"
-    r"|.*straggler"
+    r"|.* has been exiting for|.*straggler"
 )
 """Everything else that lmres logs counts as a warning."""
 

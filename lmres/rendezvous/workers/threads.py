@@ -146,7 +146,7 @@ def _time_left_ms(pid: int, address: int, clock: int) -> int | None:
     """Return the time until the deadline that is stored at this address of the worker. None if it cannot be read."""
     try:
         with open(f"/proc/{pid}/mem", "rb", buffering=0) as memory:
-            seconds, nanoseconds = _TIMESPEC.unpack(os.pread(memory.fileno(), _TIMESPEC.size, address))
+            seconds, nanoseconds = map(int, _TIMESPEC.unpack(os.pread(memory.fileno(), _TIMESPEC.size, address)))
         return max(0, round(1000 * (seconds + nanoseconds / 1e9 - time.clock_gettime(clock))))
     except (OSError, OverflowError, struct.error):
         return None

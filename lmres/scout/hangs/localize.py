@@ -17,8 +17,8 @@ the ranks involved. The first rule that applies decides:
     timeout *excuses* the waiting ranks: rank 0 may evaluate or write a long checkpoint. If the user has set the
     timeout, the excuse ends after ``MAX_EXCUSES`` times that timeout, and a root that still makes progress is at fault.
     With ``auto`` it lasts as long as the root makes progress; the program's own collective timeout still applies.
-    While a device has unfinished collectives, what it has started counts instead
-    of what its host has entered (``devices.py``). If that shows no root, the verdict is inconclusive.
+    While a device has unfinished collectives, what it has started counts instead of what its host has entered
+    (``devices.py``). If that shows no root, the verdict is inconclusive.
 (d) **Uneven steps.** All ranks entered the same operations, but one number at different optimizer steps. The deviating
     ranks are named. The verdict is inconclusive, because uneven inputs and local steps look the same. Steps are
     compared only between ranks that agreed at the previous number: some ranks may have no optimizer.

@@ -50,7 +50,8 @@ def test_a_rank_that_shows_signs_of_work_excuses_the_others() -> None:
     assert is_excused(works, blocked, blocked)
     assert not is_excused(works | {"activity": ""}, blocked, blocked)
     assert not is_excused(works, blocked | {"state": "T"})
-    assert not is_excused(works, blocked | {"device": DeviceObservation(state="works", quiet_ms=70_000)})
+    on_stuck_gpu = blocked | {"device": DeviceObservation(state="works", quiet_ms=70_000)}
+    assert not is_excused(works | {"quiet_ms": 400_000}, on_stuck_gpu)
     assert not is_excused(blocked, blocked)
 
 

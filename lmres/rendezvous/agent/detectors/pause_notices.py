@@ -47,6 +47,10 @@ class PauseNotices:
         if watched.activity is None or watched.waits_for_ranks:
             return False
         rank = watched.worker.place.rank
+        if watched.view is not None and watched.view.phase == "end":  # there are no Python frames any more
+            text = "rank %d has finished its program, and its process has been exiting for %d s"
+            log.info(text, rank, watched.quiet.quiet_ms // 1000, extra=of_rank(self._generation, rank))
+            return True
         log.warning(
             "rank %d has been paused for %d s at %s. It %s, so it keeps running; it counts as hung after %d s "
             "(detection.hang_timeout_s)",
@@ -67,7 +71,7 @@ class PauseNotices:
             return False
         rank = watched.worker.place.rank
         log.info(
-            "rank %d has spent %d s in one part of its setup, before its first step; it is at %s",
+            "rank %d has been busy or waiting for %d s before its first step; it is at %s",
             rank,
             watched.quiet.quiet_ms // 1000,
             ", called from ".join(reversed(frames[-SHOWN_FRAMES:])),

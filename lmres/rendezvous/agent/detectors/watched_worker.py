@@ -141,6 +141,8 @@ class WatchedWorker:
             restore_ms = round(1000 * round_limit_s(self.worker.reported.restore_bytes))
             if view is not None and (view.in_loop or not self._is_replica):
                 resume_ms = resume_timeout_ms(setting_s, self._history, phase=phase, in_loop=view.in_loop)
+        if setting_s == "auto" and resume_ms is not None:  # earlier workers have shown that the setup takes no hours
+            limit_ms = max(resume_ms, timeout_ms(setting_s, self._history))
         if self.watched and not self.is_stopped:
             # The usual places are known only after the first steps.
             usual_places = self.worker.reported.usual_places if self.steps >= timeout.SETTLED_STEPS else None
@@ -162,7 +164,6 @@ class WatchedWorker:
         if self.state == "t" or self.pause.activity is Activity.DEBUGGER:
             return max(long_ms, SET_UP_MS)
         if resume_ms is not None:
-            long_ms = max(long_ms, resume_ms)
             short_ms = resume_ms
         elif self.steps >= timeout.SETTLED_STEPS:
             short_ms = short_timeout_ms(self._history)
