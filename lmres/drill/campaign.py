@@ -123,7 +123,7 @@ class Campaign(Section):
         if "nan" in self.kinds and self.policy.recovery.on_nonfinite == "report":
             yield (
                 "policy.recovery.on_nonfinite",
-                "found report, which trains on with NaN; allowed with nan: retry, skip",
+                "found report, which trains on with NaN; allowed with nan: auto, retry, skip",
             )
         if self.policy.mode != "quorum":
             return

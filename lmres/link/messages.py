@@ -148,9 +148,10 @@ class SnapshotTaken(LinkMessage, frozen=True):
 
 
 class NotFinite(LinkMessage, frozen=True):
-    """Parameters were NaN or infinite at this step."""
+    """Parameters were NaN or infinite at this step. ``may_recover``: the run waits for the program to repair them."""
 
     step: Count
+    may_recover: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -160,12 +161,22 @@ class Trouble:
     - ``nonfinite``: a parameter is NaN or infinite.
     - ``spike``: the loss stays far above its level. Its cause has lasted until the step ``until``.
     - ``shift``: the loss has jumped once and has only fallen since, as after a change of the data.
+
+    ``is_left_to_program``: the program is known to cause NaN, so it trains on and may recover by itself.
     """
 
     kind: Literal["nonfinite", "spike", "shift"]
     since: int
     step: int
     until: int = 0
+    is_left_to_program: bool = False
+
+    def overlaps(self, since: int, step: int) -> bool:
+        """Return whether this may be the trouble that began after ``since`` and by ``step``.
+
+        NaN in the shard of one rank reaches the other ranks a step later.
+        """
+        return self.since <= step and since < self.step
 
 
 class BadNumbers(LinkMessage, frozen=True):

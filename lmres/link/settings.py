@@ -71,7 +71,10 @@ class ResumeSettings:
     """The earlier process has gone on beyond ``resume_step`` only to leave steps that can be compared."""
     on_nonfinite: str = "report"
     on_spike: str = "report"
-    """These two are those of the policy's ``recovery``."""
+    nonfinite_timeout_s: float = 900.0
+    """These three are those of the policy's ``recovery``."""
+    program_causes_nonfinite: bool = False
+    """An earlier repeat has shown that the data or the program causes NaN."""
     careful_since: int = 0
     careful_until: int = 0
     """The last bad numbers for which the run has gone back began after the first of these steps, and by the second."""

@@ -249,16 +249,21 @@ class Recovery(Section):
     leave_within_s: Annotated[float, Meta(ge=1, le=MAX_SECONDS)] = setting(
         25.0, "Time from a signal to the end of the agent, state saved; less than the scheduler's grace period."
     )
-    on_nonfinite: Literal["retry", "skip", "report"] = setting(
-        "retry",
-        "If parameters become NaN or infinite. retry: repeat the steps, and end the run if it comes again; skip: then"
-        " leave out that update instead; report: train on.",
+    on_nonfinite: Literal["auto", "retry", "skip", "report"] = setting(
+        "auto",
+        "If NaN or infinity damages the model. auto: repeat the steps, and if it comes again, give the program time to"
+        " recover; retry: end the run instead; skip: leave out that update instead; report: train on without a repeat.",
+    )
+    nonfinite_timeout_s: Annotated[float, Meta(ge=1, le=MAX_SECONDS)] = setting(
+        900.0, "With on_nonfinite: auto, how long the program may train on with a damaged model before the run ends."
     )
     on_spike: Literal["report", "skip"] = setting(
         "report", "If the loss stays far above its level. skip: go back, and leave out a stretch of updates."
     )
     bad_numbers_limit: Count = setting(
-        10, "How often within 1,000 steps the run may meet new bad numbers and go on; the next time it ends."
+        10,
+        "How often within 1,000 steps the run may go back for new bad numbers; the next time it ends. With"
+        " on_nonfinite: auto, NaN is left to the program instead.",
     )
     rehearse_at_step: Count | None = setting(
         None, "Restart the workers once at this step, and repeat three steps to prove the resume; null: never."

@@ -15,6 +15,7 @@ from tests.e2e.running import clean_end, ends, running
 
 PROGRAM = "bad_batch.py"
 QUICK = {"nnodes": "2:2", "max_restarts": 0, "run_id": "job", "env": {"STEP_S": "0.02"}}
+RETRY = "recovery: {on_nonfinite: retry}\n"
 
 
 def with_files(files: Path, more: str = "") -> str:
@@ -61,11 +62,12 @@ def test_a_node_on_which_nan_begins_twice_is_replaced(tmp_path: Path) -> None:
 
 def test_a_batch_that_always_gives_nan_ends_the_run_and_a_job_with_skip_goes_on(tmp_path: Path) -> None:
     files, program = tmp_path / "files", (PROGRAM, "--nan", "17", "18")
-    with running(tmp_path / "first", *program, policy=with_files(files), **QUICK) as run:
+    with running(tmp_path / "first", *program, policy=with_files(files, RETRY), **QUICK) as run:
         nodes = run.cluster.form("a", "b")
         assert [node.wait_exit() for node in nodes] == [76, 76], run.logs()
         _, stop = plans(run)
         assert all(word in stop["reason"] for word in ("step 17", "rank 1", "0.weight")), stop["reason"]
+        assert all(f"{value} (" in stop["reason"] for value in ("auto", "skip", "report")), stop["reason"]
         assert (stop["failure_class"], stop["quarantined"]) == ("bad_numbers", [])
         (key, copy), *_ = complete_in_files(layout.scan(files, "job").copies).items()
         assert copy.finite and 0 < key.step < 17
@@ -108,7 +110,7 @@ def test_skip_leaves_out_the_update(tmp_path: Path, variant: tuple[str, ...], po
 
 def test_nan_that_has_not_reached_the_loss_is_not_saved(tmp_path: Path) -> None:
     program = (PROGRAM, "--gradient", "nan", "--rare", "--nan", "17", "--saves", str(tmp_path / "last.pt"))
-    with running(tmp_path, *program, policy="checkpoint: {interval_steps: 15}\n", **QUICK) as run:
+    with running(tmp_path, *program, policy=RETRY + "checkpoint: {interval_steps: 15}\n", **QUICK) as run:
         assert [node.wait_exit() for node in run.cluster.form("a", "b")] == [76, 76], run.logs()
         assert "in step 17 the parameter rare" in plans(run)[-1]["reason"]
         assert torch.load(tmp_path / "last.pt")[0] == 10
@@ -175,3 +177,4 @@ def test_by_default_a_spike_is_reported_once(tmp_path: Path) -> None:
         (fault,) = run.cluster.nodes["b"].events("fault_detected")
         assert fault["failure_class"] == "bad_numbers" and "step 100" in fault["detail"] and not plans(run)
         assert float(ends(run.folder)[0]) > 4
+        assert "observed in generation 1" in run.cluster.nodes["b"].log and "fault in" not in run.logs()

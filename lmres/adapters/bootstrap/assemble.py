@@ -46,13 +46,19 @@ class Attachment:
     end: TrainingEnd
     resumer: ResumeListener | None = None
 
-    def settle(self) -> None:
+    def settle(self, *, is_program_error: bool = False) -> None:
         """Clean up after the program has failed, and finish the current capture. A capture shows whether the state is
-        finite, and that must be known before the failure is reported."""
+        finite, and that must be known before the failure is reported.
+
+        ``is_program_error``: the program itself has raised, and not because a peer or a server has failed.
+        """
+        self.end.has_failed = True
         self._stop_seeking()
         self.engine.before_step()
         if self.engine.is_protected and not graphs.is_recording():
             self.checkpointer.settle()
+            if is_program_error:
+                self.checkpointer.check_numbers_at_end("when the program raises an exception")
 
     def start_at_step(self) -> None:
         """Note that the program starts its loop at the step to resume by itself."""
@@ -65,6 +71,7 @@ class Attachment:
         self._stop_seeking()
         self.engine.step_aside()
         atexit.unregister(self.engine.ended)
+        atexit.unregister(self.end.at_exit)
 
     def _stop_seeking(self) -> None:
         if self.resumer is not None and self.engine.resumer is not None:
@@ -127,6 +134,7 @@ def build(
         framework.install(engine, forwards)
     if settings.adapter is not None:
         builtin.add_own(settings.adapter, engine, forwards)
+    atexit.register(end.at_exit)  # runs after the next one
     atexit.register(engine.ended)
     os.register_at_fork(after_in_child=attachment.leave_child)
     return attachment

@@ -71,7 +71,7 @@ def _crashed(session: WorkerSession, previous: ExceptHook, value: BaseException,
     is_early = session.may_be_helper and not (dist is not None and dist.is_available() and dist.is_initialized())
     with contextlib.suppress(Exception):
         if session.attachment is not None:
-            session.attachment.settle()
+            session.attachment.settle(is_program_error=_is_program_error(value))
     error, leave = value, None
     if isinstance(value, OSError) and value.filename == os.environ.get(ERROR_FILE_VARIABLE, ""):
         error = value.__context__ or value  # torch's ``@record`` raises another exception if its folder was removed
@@ -101,6 +101,20 @@ def _crashed(session: WorkerSession, previous: ExceptHook, value: BaseException,
         session.hold()
     if leave is not None:
         raise leave
+
+
+def _is_program_error(error: BaseException) -> bool:
+    """Return whether an exception is the program's own, and does not follow from a lost peer or server."""
+    from lmres.scout.evidence import classify_exception, is_outage
+
+    name = f"{type(error).__module__}.{type(error).__qualname__}".removeprefix("builtins.")
+    try:
+        message = str(error)
+    except Exception:  # the user's __str__ has failed
+        message = ""
+    finding = classify_exception(type_name=name, message=message)
+    is_own = finding.failure_class == "user_exception" and not name.startswith("lmres.")
+    return is_own and not is_outage(name, message)
 
 
 def _print_collected() -> None:

@@ -36,7 +36,7 @@ SCALER_VALUES = ("_init_scale", "_init_growth_tracker", "_growth_factor", "_back
 SCALER_TENSORS = ("_scale", "_growth_tracker")
 _STEADY = (type(None), bool, str, torch.Tensor)
 MASKS: set[int] = set()
-"""The ids of frozen parameters that were not finite when the loop began. They may stay so."""
+"""The ids of parameters with non-finite values that the program trains with. Snapshots do not check them."""
 
 
 class Collector:
@@ -248,7 +248,7 @@ class _Fixed:
 
     def _parameter(self, name: str, tensor: torch.Tensor, where: str) -> str:
         if id(tensor) not in self._by_parameter:
-            is_checked = tensor.requires_grad or id(tensor) not in MASKS
+            is_checked = id(tensor) not in MASKS
             self._by_parameter[id(tensor)] = item = self.shared.put(name, tensor, where, parameter=is_checked)
             self.parameters.append((item, tensor))
         return self._by_parameter[id(tensor)]

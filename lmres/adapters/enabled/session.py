@@ -27,6 +27,7 @@ from lmres.adapters.frameworks import builtin
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.patches import untraced
 from lmres.adapters.interpose.tracing import OnEvent, Tracing
+from lmres.adapters.numbers.inspection import has_nan
 from lmres.adapters.program import generators
 from lmres.adapters.runtime import agent_link as attached
 from lmres.adapters.runtime.interrupts import pass_on
@@ -322,7 +323,7 @@ class EnabledSession(Session):
             return
         self._pending = None
         copied = pending.finish()
-        if not copied.finite:
-            say("a parameter is infinite or NaN: such states are not saved")
+        if not copied.finite and has_nan(self._state.roots):  # infinity alone may be a mask
+            say("a parameter is NaN: such states are not saved")
         elif not copied.torn:
             self._files.write(self._last[0])

@@ -70,7 +70,7 @@ class Reporter:
             self._nonfinite_reported = True
             self._session.send(messages.NotFinite(step))
 
-    def send(self, message: messages.Losses | messages.BadNumbers) -> None:
+    def send(self, message: messages.Losses | messages.BadNumbers | messages.NotFinite) -> None:
         self._session.send(message)
 
     def end_for(self, found: messages.BadNumbers) -> None:

@@ -12,7 +12,7 @@ from types import FrameType
 import torch
 
 from lmres.adapters.capture.arriving import Guess
-from lmres.adapters.capture.collect import MASKS, Collector
+from lmres.adapters.capture.collect import Collector
 from lmres.adapters.capture.layout import plan_layout
 from lmres.adapters.capture.state import CollectedState
 from lmres.adapters.numbers.watch import NumberWatch
@@ -71,12 +71,14 @@ class Checkpointer(ReleasedCheckpointer):
         self._engine, self._report, self._contents, self._hashes, self._proof = engine, report, contents, hashes, proof
         self.replays = ReplayRunner(engine, settings, vault, report)
         self._schedule = SnapshotSchedule(settings, vault, on_intervals=self.replays.set_intervals)
-        self.numbers = numbers = NumberWatch(engine, settings, report)
+        self._collector = Collector()
+        self.numbers = numbers = NumberWatch(engine, settings, report, on_masks=self._collector.forget)
         self._writer = SnapshotWriter(
             engine, vault, report, self._schedule, hashes, numbers, topology=settings.topology
         )
         self._pause = WorkerPause(report, round_s=lambda: vault.round_s)
-        self._collector, self._gradients, self._background = Collector(), Gradients(engine), BackgroundWork()
+        self._gradients = Gradients(engine)
+        self._background = BackgroundWork()
         self._unstarted = own if settings.steps_made else None
         """Until the first forward, if an earlier process has made steps that the program's checkpoint may have."""
         self._trial_guesses: list[Guess] | None = None
@@ -190,8 +192,6 @@ class Checkpointer(ReleasedCheckpointer):
         """Seal a capture whose copy has ended, unless a forward or a backward of this step may still withdraw it."""
         if not self.numbers.has_begun and self._engine.phase == "live" and not graphs.is_recording():
             self._guarded(self.numbers.begin)
-            if MASKS:  # a resume may have listed them as ordinary parameters
-                self._collector.forget()
         if self.numbers.is_overdue and not graphs.is_recording():
             self.check_numbers()
         if self._writer.state is not WriterState.COPYING or self._gradients.are_watched or graphs.is_recording():
@@ -245,20 +245,25 @@ class Checkpointer(ReleasedCheckpointer):
         if self._engine.is_protected:
             self._watch(self.numbers.check)
 
+    def check_numbers_at_end(self, when: str) -> None:
+        """End this worker if the program ends without having repaired its model. ``when``: for the message."""
+        if self._engine.is_protected and self._engine.phase == "live":
+            self._watch(lambda: self.numbers.check_at_end(when))
+
     def _before_own_save(self, _: bool) -> None:
         if self._engine.is_protected and self._engine.phase == "live" and self._engine.outside():
             self._watch(self.numbers.before_save)
 
     def _watch(self, work: Callable[[], None]) -> None:
         self._guarded(work)
-        found, self.numbers.found = self.numbers.found, None
+        found = self.numbers.take_found()
         if found is not None:
             self._guarded(self.before_bad_end)
             self._report.end_for(found)
 
     def forget(self) -> None:
         """Drop references to the program's objects: it has a new model, and may have dropped another."""
-        self.numbers.readings.forget()
+        self.numbers.note_new_model()
         self._contents.forget()
         self._collector.forget()
         self._guarded(self._contents.structure.look)

@@ -36,6 +36,8 @@ class TrainingEnd:
     ) -> None:
         self.refusal: Callable[[], None] | None = None
         self.has_vault = True
+        self.has_failed = False
+        """Whether the program has raised an exception that it did not catch."""
         self._engine, self._checkpointer, self._report, self._signals = engine, checkpointer, report, signals
         self._handlers, self._causes = HandlerChanges(engine, contents), Causes(contents)
         self._captured_at = -1
@@ -75,6 +77,12 @@ class TrainingEnd:
         if signals is not None:
             signals.has_trained = True
             signals.deliver(frame)
+
+    def at_exit(self) -> None:
+        """Handle the exit of the interpreter. After a signal or an exception, the training has not reached its end."""
+        is_interrupted = self._signals is not None and self._signals.is_interrupted
+        if not is_interrupted and not self.has_failed:
+            self._checkpointer.check_numbers_at_end("at the end of the program")
 
     def _capture(self, why: Callable[[FrameType, Exit, int], Stop | None], frame: FrameType, found: Exit) -> None:
         engine = self._engine

@@ -15,7 +15,7 @@ from lmres.adapters.capture.arriving import Guess
 from lmres.adapters.capture.copy import Copier, PendingCopy
 from lmres.adapters.capture.layout import Layout, equals, plan_layout
 from lmres.adapters.capture.state import CollectedState
-from lmres.adapters.numbers.watch import NumberWatch
+from lmres.adapters.numbers.watch import NumberWatch, Verdict
 from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.proof.step_hashes import StepHashes
 from lmres.adapters.replay import machine
@@ -235,28 +235,20 @@ class SnapshotWriter:
         if capture is None:
             return False
         copied = capture.copy.finish()
-        numbers, step = self._numbers, capture.step
-        finite = numbers.is_finite(copied)
-        is_good = numbers.accepts(step, finite=finite) or (is_forced and finite)
-        if not settle_all(capture.guesses) or capture.is_withdrawn or copied.torn or not is_good:
+        numbers = self._numbers
+        verdict = numbers.judge_snapshot(capture.step, copied, is_forced=is_forced)
+        if not settle_all(capture.guesses) or capture.is_withdrawn or copied.torn or verdict is not Verdict.GOOD:
             self.vault.discard(capture.grant)
-            if is_good or capture.is_withdrawn:
-                return False
-            self._schedule.left_out(step)  # an extra step would be no better
-            if not finite:
-                self.nonfinite_step = step
-            if not finite and not copied.all_finite:  # else replicas may differ rightly
-                self.vault.report(StepNotFinite(step, layout=capture.equals, trains_on=not numbers.acts))
-                if not numbers.acts:
-                    self._report.nonfinite(step)
+            if verdict not in (Verdict.GOOD, Verdict.RETAKE) and not capture.is_withdrawn:
+                self._leave_out(capture, verdict)
             return False
         blocking_ms = capture.blocked_s * 1000 + copied.blocking_ms
         snapshot = Seal(
             step=capture.step,
             shared_length=capture.layout.shared_bytes,
             own_length=capture.layout.own_bytes,
-            finite=copied.finite,
-            all_finite=copied.all_finite,
+            finite=True,
+            all_finite=copied.all_finite or numbers.has_accepted_values,
             layout=capture.equals,
             topology=self._topology,
             blocking_ms=blocking_ms,
@@ -271,6 +263,16 @@ class SnapshotWriter:
         self._schedule.sealed(blocking_s=blocking_ms / 1000, beside_s=copied.beside_s)
         self._report.captured(capture.step, capture.layout.total_bytes, blocking_ms)
         return True
+
+    def _leave_out(self, capture: _Capture, verdict: Verdict) -> None:
+        """Note that a step has no snapshot because of its numbers. An extra step would be no better."""
+        self._schedule.left_out(capture.step)
+        if verdict is not Verdict.DOUBTED:
+            self.nonfinite_step = capture.step
+        if verdict is Verdict.NOT_FINITE:
+            self.vault.report(StepNotFinite(capture.step, layout=capture.equals, trains_on=self._numbers.trains_on))
+            if self._numbers.only_reports:
+                self._report.nonfinite(capture.step)
 
     def withdraw(self, steps: Sequence[int]) -> None:
         """Make sure that no snapshot of these steps is restored, whether it is sealed already or not."""

@@ -192,7 +192,10 @@ class Persister:
 
     def _set_aside_last_finite(self, key: Key | None) -> None:
         self._last_finite = key
-        if key is not None and key != self._marked and key in self.files.durable:
+        if key is None or key not in self.files.durable:
+            return
+        # A program may recover from NaN in each epoch, and must not fill the disk with states that stay for good.
+        if self._marked is None or self._marked.origin != key.origin:
             self._marked = key
             self._mark(key, layout.SET_ASIDE)
 

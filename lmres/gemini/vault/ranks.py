@@ -45,8 +45,10 @@ class LocalRank:
         self.pace = messages.Pace()
         """The worker's last message about capture intervals and the cost of protection."""
         self._not_finite: tuple[Key, StateDigest] | None = None
+        self._has_recovered = False
+        """Whether a snapshot was sealed after ``_not_finite``."""
         self.not_finite_step: int | None = None
-        """The first step with parameters that are not finite, if the run trains on with them."""
+        """The first step since the last snapshot whose parameters are not finite, if the run trains on."""
         self.is_calm = True
         self._to_hash: deque[tuple[RankBuffer, Key, messages.Seal]] = deque()  # a thread is at the first one
 
@@ -79,14 +81,20 @@ class LocalRank:
             self.memory.clear(buffer)
             return
         self.last_step, self.is_calm = key.step, message.is_calm
+        self._has_recovered = True
+        self.not_finite_step = None
         buffer.move(BufferState.FILLED, key)
         self._to_hash.append((buffer, key, message))
         if len(self._to_hash) == 1:
             self._hash_first()
 
     def report_not_finite(self, message: messages.StepNotFinite) -> None:
-        """Note that a step has no snapshot because its parameters are not finite. Only the first such step matters."""
-        if self._not_finite is None:
+        """Note that a step has no snapshot because its parameters are not finite.
+
+        Only the first such step since the last snapshot matters.
+        """
+        if self._not_finite is None or self._has_recovered:
+            self._has_recovered = False
             entry = StateDigest(layout=message.layout, digest=NOT_FINITE, finite=False)
             self._not_finite = Key(message.step, self._generation), entry
         if message.trains_on and self.not_finite_step is None:

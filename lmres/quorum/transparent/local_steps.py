@@ -118,7 +118,10 @@ class LocalSteps:
                 continue
             kept = self._outer[parameter]
             common, momentum = (each.to(mean.device) for each in kept)
-            gradient = common - mean
+            # A mask such as -inf in a bias takes no outer step: the difference of two infinities is NaN.
+            is_finite = common.isfinite() & mean.isfinite()
+            common.copy_(torch.where(is_finite, common, mean))
+            gradient = torch.where(is_finite, common - mean, 0)
             momentum.mul_(OUTER_MOMENTUM).add_(gradient)
             common.sub_(gradient.add_(momentum, alpha=OUTER_MOMENTUM), alpha=OUTER_RATE)
             mean.copy_(common)

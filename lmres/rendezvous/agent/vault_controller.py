@@ -531,6 +531,8 @@ def worker_settings(context: AgentContext, plan: Plan) -> ResumeSettings:
         is_managed=context.is_replica and context.policy.quorum.world == "dynamic",
         on_nonfinite=context.policy.recovery.on_nonfinite,
         on_spike=context.policy.recovery.on_spike,
+        nonfinite_timeout_s=context.policy.recovery.nonfinite_timeout_s,
+        program_causes_nonfinite=any(trouble.is_left_to_program for trouble in plan.troubles),
         careful_since=plan.troubles[-1].since if plan.troubles else 0,
         careful_until=plan.troubles[-1].step if plan.troubles else 0,
         skipped=[each for each in plan.skipped if each[1] >= plan.recovery_step],

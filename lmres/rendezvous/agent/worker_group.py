@@ -409,7 +409,7 @@ class WorkerGroup:
                 self.pause.worker_answered(worker, message)
             case messages.ProtectionLost():
                 self.pause.update()
-            case messages.NotFinite():
+            case messages.NotFinite(may_recover=False):
                 self.faults.not_finite(worker, message.step)
             case messages.BadNumbers() if self._should_run(worker):
                 self.faults.bad_numbers(worker, message)

@@ -46,6 +46,7 @@ def fault_note(
             "detail": cause.headline(),
             **({"trouble": cause.trouble.kind, "reaction": reaction} if cause.trouble is not None else {}),
         },
+        is_report=reaction == "report",
     )
 
 
@@ -217,7 +218,7 @@ class EventDeriver:
             attributed = e.attributed and (timeout is None or e.reaction != "recover")
             note = fault_note(e.cause, e.weight, e.reporter, generation, attributed=attributed, reaction=e.reaction)
             trouble = e.cause.trouble  # every node may find the same
-            self._once(view, f"{trouble.kind} {generation} {trouble.step}" if trouble else key, note)
+            self._once(view, f"{trouble.kind} {generation} {trouble.step} {e.reaction}" if trouble else key, note)
         if plan is not None and not is_early:
             self._read_hang_reports(view, plan, timeout)
 

@@ -197,10 +197,11 @@ class End:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EventNote:
-    """An event to report, with its name and its fields."""
+    """An event to report, with its name and its fields. ``is_report``: a finding that causes no action."""
 
     event: str
     fields: dict[str, Any]
+    is_report: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -35,6 +35,10 @@ NOT_FINITE = (
     " but only the last finite state is kept: mend the cause, then go back with lmres rollback STEP (lmres checkpoints"
     " list shows the steps), or end the job and start it again"
 )
+AWAITS_RECOVERY = (
+    "no snapshot is taken while the model is not finite (since step {step}). The last finite state is kept, and a"
+    " failure goes back to it"
+)
 NOT_ATTACHED = (
     "lmres is not active in {}, so no step is seen or captured. The training must import torch in a Python that has"
     " lmres installed, and is not started with -I, -E or -S"
@@ -84,6 +88,8 @@ class Coverage:
                 case SnapshotTaken(step=step):
                     exposure.captured(rank, step)
                     self._captured[rank] = step
+                case NotFinite(step=step, may_recover=True):
+                    self._report(exposure.end(AWAITS_RECOVERY.format(step=step), step), opening="")
                 case NotFinite(step=step):
                     last = self._captured.get(rank, self._plan.recovery_step)
                     finite = f", where step {last} was finite" if 0 < last < step else ""

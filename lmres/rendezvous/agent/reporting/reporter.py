@@ -131,7 +131,7 @@ class AgentReporter:
         if note.event == "fault_detected":
             for suspect in (*fields["suspects"], {"node_id": ""}):
                 self.recoveries.noticed(generation, suspect["node_id"], fields["failure_class"], fields.get("replica"))
-            self._log_fault(generation, fields)
+            self._log_fault(generation, fields, is_report=note.is_report)
         elif note.event == "agent_refused":
             log.warning("node %s on host %s can not join: %s", fields["refused"], fields["host"], fields["reason"])
         elif note.event == "growth_declined":
@@ -139,19 +139,20 @@ class AgentReporter:
         elif note.event == "plan_committed":
             self._log_plan(generation, fields)
 
-    def _log_fault(self, generation: int, fields: Mapping[str, Any]) -> None:
+    def _log_fault(self, generation: int, fields: Mapping[str, Any], *, is_report: bool) -> None:
         """Log the first fault of its class, but no echo of another one. The plan names the cause in any case."""
         replica, kind = fields.get("replica"), fields["failure_class"]
         is_primary = all(each.get("weight", "primary") == "primary" for each in fields["evidence"])
         is_first = generation > self._faults.get((replica, kind), (-1, ""))[0]
         is_news = (is_primary and is_first) or traits_of(kind).workers == "running"  # no plan may follow those
         if kind == "bad_numbers":  # each node reports it
-            is_news = self.is_new((generation, fields["evidence"][0]["step"]))
+            is_news = self.is_new((generation, fields["evidence"][0]["step"], is_report))
         if is_news:
             self._faults[replica, kind] = generation, fields["detail"]
         # A replica runs by a plan of its own, which may be older than the last one in the log.
         where = f"generation {generation}" if replica is None else f"replica {replica}"
-        log.log(logging.WARNING if is_news else logging.DEBUG, "fault in %s (%s): %s", where, kind, fields["detail"])
+        what = "observed" if is_report else "fault"
+        log.log(logging.WARNING if is_news else logging.DEBUG, "%s in %s (%s): %s", what, where, kind, fields["detail"])
 
     def _log_plan(self, generation: int, fields: Mapping[str, Any]) -> None:
         """Log what a plan does, and its cause unless that is in the log."""

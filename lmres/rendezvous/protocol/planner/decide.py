@@ -340,6 +340,7 @@ def _run_on(rules: RecoveryRules, newest: Plan) -> Decision:
 def recover(rules: RecoveryRules, newest: Plan, done: frozenset[str]) -> Decision:
     """Find out what has failed, if anything, and wait for the reports that a plan needs. ``done``: nodes that ended."""
     view, observed = rules.view, rules.observed
+    newest = numbers.with_outcome_of_repeat(view, newest)
     found = blame.witnesses(view, newest, done) + blame.late_witnesses(view, newest, observed.late)
     vacant = vacancies.missing(view, newest, found)
     needed = [v for v in vacant if v.node.node_id not in done]
@@ -382,9 +383,8 @@ def _judge_numbers(rules: RecoveryRules, newest: Plan, case: Case, trouble: Trou
     """Go back for bad numbers, or end the run (``numbers.py``)."""
     found = numbers.answer(newest, trouble, rules.policy, case.state.step if case.state is not None else 0)
     newest, first, policy = found.before, case.first, rules.policy
-    if found.is_again and newest.cause is not None and newest.cause.trouble is not None:
-        strikes = tuple(each for each in newest.strikes if each.at_run_ms != newest.run_ms)
-        newest = replace(vacancies.without_cleared(newest), strikes=strikes)
+    if found.is_again:
+        newest = numbers.without_blame(newest)
     if found.ends:
         reason = f"{case.cause and case.cause.headline()}; {found.words}"
         plan = planning.stop_plan(newest, rules.observed.generation_ms, reason, ExitCode.NO_PROGRESS, case)

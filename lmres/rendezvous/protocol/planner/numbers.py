@@ -5,11 +5,15 @@ trouble              the next plan
 ==================== ================================================================================================
 NaN at a new step    repeats the steps from the last snapshot. The node where it began gets a strike
 NaN at the same step takes that strike back. It leaves out the update (``on_nonfinite: skip``), or ends the run
+                     (``retry``). With ``auto`` the workers train on, and need no plan
+NaN that was left to ends the run if its steps were repeated, and otherwise repeats them. The workers stop for it if the
+the program          program has not recovered in time (``auto``)
 a spike              goes back to before it, and leaves out the updates until its cause has ended
 a spike soon after   leaves out at least twice as many
 ==================== ================================================================================================
 
-None of these spends one of torch's restarts. ``recovery.bad_numbers_limit`` and ``LONGEST`` bound them.
+None of these spends one of torch's restarts. ``recovery.bad_numbers_limit`` and ``LONGEST`` bound them. With ``auto``,
+NaN that reaches this limit is left to the program.
 """
 
 from collections.abc import Iterable
@@ -19,11 +23,19 @@ from lmres.gemini.protocol.inventory import Stretches
 from lmres.link.messages import Trouble
 from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.planner.vacancies import without_cleared
+from lmres.rendezvous.protocol.view import View
 
 WINDOW = 1000
 SHORTEST, LONGEST = 8, 500
 """The updates that are left out for one spike."""
 SOON = 32
+_REPEATED = "the steps are repeated, to tell bad hardware from bad data"
+_CHOICES = {
+    "auto": "auto (train on for a while, so that the program can recover by itself)",
+    "skip": "skip (leave out that update)",
+    "report": "report (train on without a limit)",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,31 +67,88 @@ def left_out(stretches: Stretches) -> str:
     return f"the update of step {steps} is left out" if is_one else f"the updates of steps {steps} are left out"
 
 
+def without_blame(newest: Plan) -> Plan:
+    """Take back the strike and the quarantine that this plan gave for NaN, which has come again in the repeat."""
+    if newest.cause is None or newest.cause.trouble is None:
+        return newest
+    strikes = tuple(each for each in newest.strikes if each.at_run_ms != newest.run_ms)
+    return replace(without_cleared(newest), strikes=strikes)
+
+
+def with_outcome_of_repeat(view: View, newest: Plan) -> Plan:
+    """Return the newest plan, corrected if its workers have met NaN again and have left it to the program."""
+    for evidence in view.evidence(newest.generation):
+        trouble = evidence.cause.trouble
+        if trouble is not None and trouble.is_left_to_program and _is_again(newest, trouble):
+            return _left_to_program(without_blame(newest))
+    return newest
+
+
 def answer(newest: Plan, trouble: Trouble, policy: Recovery, restored: int) -> NumbersAnswer:
     """Return what follows from a trouble. ``restored``: the step to which the run can go back."""
-    last = next(reversed(newest.troubles), None)
-    is_again = last is not None and last.kind == trouble.kind == "nonfinite" and last.step == trouble.step
+    is_again = _is_again(newest, trouble)
     earlier = newest.troubles[:-1] if is_again else newest.troubles
     troubles = (*(each for each in earlier if each.step > restored - WINDOW), trouble)
-    return replace(_answer(replace(newest, troubles=troubles), policy, restored, is_again), is_again=is_again)
+    plan = replace(newest, troubles=troubles)
+    if trouble.kind == "nonfinite" and policy.on_nonfinite == "auto":
+        found = _answer_auto(plan, policy, is_again)
+    else:
+        found = _answer(plan, policy, restored, is_again)
+    return replace(found, is_again=is_again)
+
+
+def _is_again(newest: Plan, trouble: Trouble) -> bool:
+    """Return whether this is the NaN for which the run has last gone back."""
+    last = next(reversed(newest.troubles), None)
+    if last is None or not last.kind == trouble.kind == "nonfinite":
+        return False
+    if trouble.is_left_to_program:
+        return trouble.overlaps(last.since, last.step)
+    return last.step == trouble.step
+
+
+def _left_to_program(plan: Plan) -> Plan:
+    last = replace(plan.troubles[-1], is_left_to_program=True)
+    return replace(plan, troubles=(*plan.troubles[:-1], last))
+
+
+def _advice(*values: str) -> str:
+    return "Fix that, or set recovery.on_nonfinite to " + " or ".join(_CHOICES[value] for value in values)
+
+
+def _answer_auto(plan: Plan, policy: Recovery, is_again: bool) -> NumbersAnswer:
+    """Only a program that has had its time to recover is ended."""
+    if is_again:
+        why = "it has come again in the repeat, so the data or the program causes it"
+    elif len(plan.troubles) > policy.bad_numbers_limit:
+        why = _too_often(plan)
+    else:
+        return NumbersAnswer(plan, _REPEATED, is_new=True)
+    if plan.troubles[-1].is_left_to_program:
+        return NumbersAnswer(plan, f"{why}. {_advice('skip', 'report')}", ends=True)
+    return NumbersAnswer(_left_to_program(plan), f"{why}. From now on the program gets time to recover by itself")
+
+
+def _too_often(plan: Plan) -> str:
+    return f"bad numbers have come {len(plan.troubles)} times in {WINDOW} safe steps (recovery.bad_numbers_limit)"
 
 
 def _answer(plan: Plan, policy: Recovery, restored: int, is_again: bool) -> NumbersAnswer:
-    trouble, step = plan.troubles[-1], plan.troubles[-1].step
+    trouble = plan.troubles[-1]
+    step = trouble.step
     if len(plan.troubles) > policy.bad_numbers_limit:
-        words = f"bad numbers have come {len(plan.troubles)} times in {WINDOW} safe steps (recovery.bad_numbers_limit)"
-        return NumbersAnswer(plan, words, ends=True)
+        return NumbersAnswer(plan, _too_often(plan), ends=True)
     if trouble.kind == "spike":
         return _spike(plan, trouble, restored)
     skips = policy.on_nonfinite == "skip"
     if not is_again and not (skips and any(until == step - 1 for _, until in plan.skipped)):
-        return NumbersAnswer(plan, "the steps are repeated, to tell bad hardware from bad data", is_new=True)
+        return NumbersAnswer(plan, _REPEATED, is_new=True)
     if any(first <= step <= until for first, until in plan.skipped):
         return NumbersAnswer(plan, "it comes although the optimizers leave out this step", ends=True)
     words = "it has come again at this step" if is_again else "it follows a step that is left out"
     words += ", so the data or the program causes it"
     if not skips:
-        return NumbersAnswer(plan, f"{words}. Mend that, or set recovery.on_nonfinite: skip", ends=True)
+        return NumbersAnswer(plan, f"{words}. {_advice('auto', 'skip', 'report')}", ends=True)
     return _skipping(plan, step, step, f"{words}: ")
 
 

@@ -16,6 +16,7 @@ parser.add_argument("--steps", type=int, default=60)
 parser.add_argument("--nan", type=int, nargs="*", default=[], help="the steps with such a batch")
 parser.add_argument("--rank", type=int, default=-1, help="the rank that gets them. DDP spreads the buffers of rank 0")
 parser.add_argument("--once", type=Path, help="a folder for marks: each of them is bad only the first time")
+parser.add_argument("--nan-once", nargs=2, help="one more step that is bad only the first time, and a folder")
 parser.add_argument("--gradient", type=float, help="the loss is finite, and one gradient has this value")
 parser.add_argument("--in-loss", action="store_true", help="the forward is finite, and the loss is not")
 parser.add_argument("--rare", action="store_true", help="that gradient is of a value that is used ten steps later")
@@ -23,19 +24,25 @@ parser.add_argument("--leave-out", type=int, nargs="*", default=[], help="the st
 parser.add_argument("--mends", choices=["skip", "reload", "scaler"], help="how it deals with them by itself")
 parser.add_argument("--saves", type=Path, help="a checkpoint that it writes every 10 steps, and continues from")
 parser.add_argument("--mask", action="store_true", help="a frozen parameter is infinite on purpose")
+parser.add_argument("--reloads-every", type=int, default=10, help="the steps of an epoch, with --mends reload")
 parser.add_argument("--raises", action="store_true", help="NaN in its parameters raises, as in a distribution")
 parser.add_argument("--fsdp", action="store_true")
 args = parser.parse_args()
 
 
+def is_first_time(folder, step):
+    mark = Path(folder, f"bad-{step}")
+    is_first = not mark.exists()
+    mark.touch()
+    return is_first
+
+
 def is_bad(step):
+    if args.nan_once and step == int(args.nan_once[0]) and rank == 0:
+        return is_first_time(args.nan_once[1], step)
     if step not in args.nan or rank != args.rank % dist.get_world_size():
         return False
-    if args.once is None:
-        return True
-    is_first = not (args.once / f"bad-{step}").exists()
-    (args.once / f"bad-{step}").touch()
-    return is_first
+    return args.once is None or is_first_time(args.once, step)
 
 
 dist.init_process_group("gloo")
@@ -87,7 +94,7 @@ for step in range(start + 1, args.steps + 1):
         for buffer, before in zip(model.buffers(), buffers, strict=True):
             buffer.copy_(before)
     schedule.step()
-    if args.mends == "reload" and step % 10 == 0:
+    if args.mends == "reload" and step % args.reloads_every == 0:
         if all(each.isfinite().all() for each in model.parameters()):
             kept = copy.deepcopy((model.state_dict(), optimizer.state_dict()))
         else:

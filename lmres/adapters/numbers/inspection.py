@@ -1,0 +1,170 @@
+"""Find the values of a model and its optimizers that are not finite, apart from those that the program trains with.
+
+Many healthy programs hold such values: ``-inf`` in the bias of impossible outputs, the optimizer state that weight
+decay derives from it, or uninitialized memory in a parameter that is never used. Once a finding is *accepted*, the
+tensor may keep that number of non-finite elements. NaN and infinity count alike, because an update can turn one into
+the other. An inspection reads every tensor and waits for the device, so ordinary steps never run one.
+"""
+
+import contextlib
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+
+import torch
+
+from lmres.adapters.capture.collect import MASKS
+from lmres.adapters.capture.program import named_tensors, sharded_parameters
+from lmres.adapters.capture.subclasses import first_part
+from lmres.adapters.capture.tensors import is_finite, quiet, scalar
+from lmres.adapters.program.registry import ProgramObjects
+from lmres.adapters.spi.registry import framework_of
+from lmres.errors import CaptureError
+
+PARAMETER = "parameter"
+VARIANCE = "running variance"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Finding:
+    """A tensor with more non-finite elements than were accepted.
+
+    Attributes:
+        name: The tensor's description in messages.
+        owner: The id of the buffer or parameter. For optimizer state, that of its parameter.
+        role: ``PARAMETER``, ``VARIANCE``, or the key of the optimizer state.
+        count: The number of non-finite elements on this rank.
+        has_nan: Whether one of them is NaN.
+    """
+
+    name: str
+    owner: int
+    role: str
+    count: int
+    has_nan: bool
+
+    @property
+    def may_be_mask(self) -> bool:
+        """Whether it is a parameter that is infinite but not NaN, as programs set it on purpose."""
+        return self.role == PARAMETER and not self.has_nan
+
+
+class Inspector:
+    """Inspects the program's tensors. ``on_accept`` is called when the set of accepted tensors has changed."""
+
+    def __init__(self, objects: ProgramObjects, on_accept: Callable[[], None]) -> None:
+        self._objects = objects
+        self._on_accept = on_accept
+        self._accepted: dict[tuple[int, str], int] = {}
+
+    @property
+    def has_accepted(self) -> bool:
+        return bool(self._accepted)
+
+    def is_accepted(self, tensor: torch.Tensor) -> bool:
+        """Return whether this parameter or running variance may have non-finite elements."""
+        return (id(tensor), PARAMETER) in self._accepted or (id(tensor), VARIANCE) in self._accepted
+
+    def accept(self, findings: Iterable[Finding]) -> None:
+        """Allow these values from now on. Snapshots no longer check the parameters among them."""
+        for finding in findings:
+            self._accepted[finding.owner, finding.role] = finding.count
+            if finding.role == PARAMETER:
+                MASKS.add(finding.owner)
+            self._on_accept()
+
+    def revoke(self, findings: Iterable[Finding]) -> None:
+        """Undo ``accept``."""
+        for finding in findings:
+            self._accepted.pop((finding.owner, finding.role), None)
+            if finding.role == PARAMETER:
+                MASKS.discard(finding.owner)
+            self._on_accept()
+
+    def findings(self) -> list[Finding]:
+        """Return all findings: first parameters, then optimizer state, then running variances."""
+        with quiet():
+            held = list(parameters(self._objects))
+            found = [self._examine(f"the parameter {name}", tensor, PARAMETER, part) for name, tensor, part in held]
+            not_finite = {finding.owner for finding in found if finding is not None}
+            for name, tensor, _ in held:
+                if id(tensor) not in not_finite and not self.is_accepted(tensor):
+                    found.extend(self._examine_state(name, tensor))
+            for root in self._objects.roots:
+                for name, variance in running_variances(root):
+                    finding = self._examine(f"the buffer {name}", variance, VARIANCE, variance)
+                    if finding is not None and finding.has_nan:
+                        found.append(finding)
+        return [finding for finding in found if finding is not None]
+
+    def values_of(self, finding: Finding) -> torch.Tensor | None:
+        """Return this rank's part of the parameter of a finding, or None if the finding is of another tensor."""
+        if finding.role != PARAMETER:
+            return None
+        with quiet():
+            return next((part for _, tensor, part in parameters(self._objects) if id(tensor) == finding.owner), None)
+
+    def _examine_state(self, name: str, parameter: torch.Tensor) -> Iterator[Finding | None]:
+        """An infinite moment of Adam stays infinite, and its parameter never moves again."""
+        for optimizer in self._objects.optimizers:
+            state = optimizer.state.get(parameter)
+            if not isinstance(state, dict):
+                continue
+            for key, value in state.items():
+                if isinstance(value, torch.Tensor) and value.layout == torch.strided:
+                    with contextlib.suppress(CaptureError):
+                        part = first_part(value, name)
+                        yield self._examine(f"the optimizer's {key} for {name}", parameter, f"state {key}", part)
+
+    def _examine(self, name: str, owner: torch.Tensor, role: str, values: torch.Tensor) -> Finding | None:
+        count = count_not_finite(values)
+        if count <= self._accepted.get((id(owner), role), 0):
+            return None
+        has_nan = bool(scalar(_widened(values).isnan().any()))
+        return Finding(name=name, owner=id(owner), role=role, count=count, has_nan=has_nan)
+
+
+def count_not_finite(values: torch.Tensor) -> int:
+    """Return the number of elements that are NaN or infinite. Waits for the device."""
+    with quiet():
+        if is_finite(values):
+            return 0
+        return values.numel() - int(scalar(_widened(values).isfinite().count_nonzero()))
+
+
+def has_nan(roots: Iterable[torch.nn.Module]) -> bool:
+    """Return whether a parameter of these models is NaN on this rank. Waits for the device."""
+    models = list(roots)
+    with quiet():
+        shards = sharded_parameters(models)
+        named = [pair for model in models for pair in named_tensors(model, shards)[0].items()]
+        parts = (first_part(tensor, name) for name, tensor in named)
+        return any(not is_finite(part) and scalar(_widened(part).isnan().any()) for part in parts)
+
+
+def _widened(values: torch.Tensor) -> torch.Tensor:
+    """torch has few operations for float8."""
+    return values.bfloat16() if values.element_size() == 1 else values
+
+
+def running_variances(root: torch.nn.Module) -> list[tuple[str, torch.Tensor]]:
+    """Return the running variances of a model's normalization layers, by name."""
+    buffers = named_tensors(framework_of(root).inner(root), {})[1].items()
+    return [(name, each) for name, each in buffers if name.endswith("running_var") and type(each) is torch.Tensor]
+
+
+def parameters(objects: ProgramObjects) -> Iterator[tuple[str, torch.Tensor, torch.Tensor]]:
+    """Yield the name, the tensor and this rank's part of each parameter: of the models, then the optimizers' copies.
+
+    For a parameter that is gathered at the moment, the tensor is its shard.
+    """
+    roots = list(objects.roots)
+    shards = sharded_parameters(roots)
+    named = [pair for root in roots for pair in named_tensors(framework_of(root).inner(root), shards)[0].items()]
+    named += [(f"{index} of the optimizer", each) for index, each in enumerate(objects.parameters(()))]
+    seen: set[int] = set()
+    for name, held in named:
+        tensor = shards.get(id(held), held)
+        if id(tensor) not in seen:
+            seen.add(id(tensor))
+            with contextlib.suppress(CaptureError):  # then there are no snapshots either, which is reported
+                yield name, tensor, first_part(tensor, name)

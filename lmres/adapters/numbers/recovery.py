@@ -1,0 +1,106 @@
+"""Give a program that causes NaN the time to recover by itself (``recovery.on_nonfinite: auto``).
+
+The program is known to cause NaN once a repeat of the steps has given it again. From then on, damage is reported and
+training goes on. The worker stops only if the model is still damaged after ``recovery.nonfinite_timeout_s``, or when
+the program ends. The planner then ends the run, or repeats the steps if they have not been repeated yet.
+"""
+
+import time
+from dataclasses import dataclass, field
+
+import torch
+
+from lmres.adapters.numbers.inspection import count_not_finite
+from lmres.adapters.runtime.reporter import Reporter
+from lmres.link.messages import BadNumbers, NotFinite, Trouble
+from lmres.link.settings import ResumeSettings
+
+
+@dataclass(slots=True)
+class _Episode:
+    """Damage with which the program trains on.
+
+    ``parameter`` has the values of one damaged parameter, of which ``count`` were not finite. They show whether the
+    program has recovered, even if it has dropped its model by the time the interpreter exits.
+    """
+
+    damage: BadNumbers
+    parameter: torch.Tensor | None
+    count: int
+    began_s: float = field(default_factory=time.monotonic)
+
+
+class SelfRecovery:
+    """Tracks the time in which the program trains on with a damaged model."""
+
+    def __init__(self, settings: ResumeSettings, report: Reporter) -> None:
+        self._settings = settings
+        self._report = report
+        self._program_causes_nan = settings.program_causes_nonfinite
+        self._episode: _Episode | None = None
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether the model is damaged, and the program has been left to repair it."""
+        return self._episode is not None
+
+    @property
+    def is_overdue(self) -> bool:
+        episode = self._episode
+        return episode is not None and time.monotonic() - episode.began_s > self._settings.nonfinite_timeout_s
+
+    @property
+    def was_left_damaged(self) -> bool:
+        """Whether the parameter that showed the damage is still as it was."""
+        episode = self._episode
+        if episode is None or episode.parameter is None:
+            return False
+        return count_not_finite(episode.parameter) >= episode.count
+
+    def is_left_to_program(self, trouble: Trouble) -> bool:
+        """Return whether training goes on with this damage, without a repeat of the steps."""
+        return self._settings.on_nonfinite == "auto" and (self._program_causes_nan or self._has_come_back(trouble))
+
+    def expect_nan(self) -> None:
+        """Note other evidence that the program causes NaN."""
+        self._program_causes_nan = True
+
+    def begin(self, damage: BadNumbers, parameter: torch.Tensor | None, count: int) -> None:
+        """Report the damage, and start the timeout. For ``parameter`` and ``count``, see ``_Episode``."""
+        if self._has_come_back(damage.trouble):
+            why = "It has come again in the repeat, so the data or the program causes it"
+        else:
+            why = "The data or the program has caused that before"
+        self._program_causes_nan = True
+        self._episode = _Episode(damage, parameter, count)
+        outlook = (
+            "Training goes on, because the program may recover by itself. It has until its end, and at most"
+            f" {self._settings.nonfinite_timeout_s:g} s (recovery.nonfinite_timeout_s)"
+        )
+        self._report.send(_of_program(damage, f". {why}. {outlook}", waits=False))
+        self._report.send(NotFinite(damage.trouble.step, may_recover=True))
+
+    def end(self) -> None:
+        """Note that the model is sound again."""
+        self._episode = None
+
+    def forget_model(self) -> None:
+        """Release the damaged parameter, because the program has made a new model."""
+        if self._episode is not None:
+            self._episode.parameter = None
+
+    def give_up(self, when: str) -> BadNumbers:
+        """End the wait, and return the report with which the worker stops. ``when`` completes its sentence."""
+        assert self._episode is not None
+        damage = self._episode.damage
+        self._episode = None
+        return _of_program(damage, f", and the model is still not finite {when}", waits=True)
+
+    def _has_come_back(self, trouble: Trouble) -> bool:
+        settings = self._settings
+        return settings.repeats_trouble and trouble.overlaps(settings.careful_since, settings.careful_until)
+
+
+def _of_program(damage: BadNumbers, more: str, *, waits: bool) -> BadNumbers:
+    trouble = Trouble(kind="nonfinite", since=damage.trouble.since, step=damage.trouble.step, is_left_to_program=True)
+    return BadNumbers(trouble, damage.detail + more, damage.ranks, waits)
