@@ -50,7 +50,8 @@ groups:
           description: 'A failure now costs all steps since then. The agents log the reason (protection_off).'
 
       - alert: LmresTrainsOnBadNumbers
-        # A shift of the loss, as after a change of the data, wakes no one.
+        # A shift of the loss, as after a change of the data, wakes no one. If your program recovers from NaN by
+        # itself, exclude trouble="nonfinite" too.
         expr: max by (run_id, trouble) (increase(lmres_bad_numbers_total{reaction="report", trouble!="shift"}[1h])) > 0
         labels: {severity: page}
         annotations:

@@ -8,7 +8,7 @@ import pytest
 from lmres.gemini.files import layout
 from lmres.gemini.protocol.inventory import complete_in_files
 from tests.e2e.cluster import wait_until
-from tests.e2e.running import Run, running
+from tests.e2e.running import Run, ends, running
 
 QUORUM = "mode: quorum\nquorum: {min_replicas: 2}\n"
 MODES = [pytest.param("", id="restart"), pytest.param(QUORUM, id="quorum")]
@@ -28,8 +28,17 @@ def reported_steps(run: Run) -> set[int]:
     return {report["evidence"][0]["step"] for report in reports}
 
 
-def steps_in_files(files: Path) -> set[int]:
-    found = layout.scan(files, "job").copies if files.exists() else ()
+def assert_trained_to_the_end(run: Run, *, is_quorum: bool) -> None:
+    """In quorum mode, a step is made without the killed replica, so the weights are not those of a clean run."""
+    if not is_quorum:
+        run.assert_bitwise()
+        return
+    assert [node.wait_exit() for node in run.cluster.nodes.values()] == [0, 0], run.logs()
+    assert len(ends(run.folder)) == 2, run.logs()
+
+
+def steps_in_files(files: Path, name: str = "job") -> set[int]:
+    found = layout.scan(files, name).copies if files.exists() else ()
     return {key.step for key, copy in complete_in_files(found).items() if copy.finite}
 
 
@@ -55,12 +64,13 @@ def test_values_that_are_not_finite_with_a_finite_loss_are_protected(
         run.cluster.form("a", "b")
         run.wait_step(35)
         run.kill_worker(random.Random(1))
-        run.assert_bitwise()
+        assert_trained_to_the_end(run, is_quorum=policy == QUORUM)
         assert failure_classes(run) == ["process_crash"], run.logs()
         assert policy == QUORUM or run.plan(2)["recovery_step"] > 25, run.logs()
         faults = {fault["failure_class"] for fault in run.cluster.all_events("fault_detected")}
         assert faults <= {"process_crash", "unknown"}, run.logs()
-        assert not run.cluster.all_events("protection_off") and not run.cluster.all_events("resume_degraded")
+        assert not run.cluster.all_events("protection_off", adapter="agent"), run.logs()
+        assert not run.cluster.all_events("resume_degraded")
 
 
 @pytest.mark.parametrize("mode", MODES)
@@ -75,7 +85,7 @@ def test_a_program_that_recovers_in_each_epoch_trains_to_its_end(tmp_path: Path,
         run.cluster.form("a", "b")
         run.wait_step(killed_at)
         run.kill_worker(random.Random(1))
-        run.assert_bitwise()
+        assert_trained_to_the_end(run, is_quorum=bool(mode))
         assert failure_classes(run)[-1] == "process_crash", run.logs()
         assert {40, 75} <= reported_steps(run), run.logs()
         if not mode:
@@ -96,7 +106,7 @@ def test_a_model_that_stays_damaged_ends_the_run_after_the_timeout(tmp_path: Pat
         assert reported_steps(run) == {17}
         (reason,) = {plan["reason"] for plan in run.cluster.all_events("plan_committed", action="stop")}
         assert all(word in reason for word in ("step 17", "nonfinite_timeout_s", "skip", "report")), reason
-        assert 10 < max(steps_in_files(files)) < 17, run.logs()
+        assert 10 < max(steps_in_files(files, "job.0" if mode else "job")) < 17, run.logs()
 
 
 @pytest.mark.parametrize(

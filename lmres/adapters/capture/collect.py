@@ -127,6 +127,7 @@ class _Items:
         *,
         parameter: bool = False,
         parts: Sequence[torch.Tensor] = (),
+        is_mask: bool = False,
     ) -> str:
         """Return the name of the item with this tensor's memory. Create the item if there is none."""
         source = first_part(tensor, where)
@@ -148,7 +149,7 @@ class _Items:
             note["stride"] = list(stride)
         if part.is_cuda:
             note["device"] = "cuda"
-        self.items.append(Item(name=name, tensor=part, parameter=parameter, parts=parts))
+        self.items.append(Item(name=name, tensor=part, parameter=parameter, parts=parts, is_mask=is_mask))
         if (wrapper := wrapper_in(tensor)) is not None:
             self.has_subclasses = True
             note["wrapper"] = subclasses.describe(wrapper, lambda key, each: self.put(f"{name}.{key}", each, where))
@@ -249,7 +250,9 @@ class _Fixed:
     def _parameter(self, name: str, tensor: torch.Tensor, where: str) -> str:
         if id(tensor) not in self._by_parameter:
             is_checked = id(tensor) not in MASKS
-            self._by_parameter[id(tensor)] = item = self.shared.put(name, tensor, where, parameter=is_checked)
+            is_mask = tensor.requires_grad and not is_checked
+            item = self.shared.put(name, tensor, where, parameter=is_checked, is_mask=is_mask)
+            self._by_parameter[id(tensor)] = item
             self.parameters.append((item, tensor))
         return self._by_parameter[id(tensor)]
 

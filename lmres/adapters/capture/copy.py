@@ -22,7 +22,7 @@ import threading
 import time
 from collections.abc import Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from operator import is_
 from typing import TypeAlias
 
@@ -40,6 +40,8 @@ from lmres.errors import CaptureError
 FULL_CHECK_EVERY, FULL_CHECK_S = 64, 3600.0
 MAX_MEMORIES = 8
 """Of so many memories the tensors are kept."""
+MAX_MASK_BYTES = 16 << 20
+"""Larger masked parameters are not duplicated, since the program may need the memory."""
 UNTRACKED = "changed during the copy, in a way that torch does not track (such as '.data'), before the optimizer step"
 _Views: TypeAlias = dict[Place, tuple[object, list[torch.Tensor]]]
 
@@ -123,7 +125,8 @@ class Copier:
         """Copy what may change at any moment, and return the rest of the work."""
         own[: len(layout.header)] = layout.header
         own_views = self._views_of(own, collected.own, layout.own_offsets)
-        items, offsets = collected.shared, layout.shared_offsets
+        items = tuple(map(_steady, collected.shared))
+        offsets = layout.shared_offsets
         views = self._views_of(shared, items, offsets) if duties.stores_shared else [item.tensor for item in items]
         order = sorted(range(len(items)), key=offsets.__getitem__) if duties.checksum else range(len(items))
         here, there = _by_device((items[index], views[index]) for index in order if not items[index].is_fleeting)
@@ -207,6 +210,14 @@ class Copier:
         released = self.thread.submit(pending.let_go) if pending is not None else None
         if self._pins is not None:
             self._pins.keep((), after=released)
+
+
+def _steady(item: Item) -> Item:
+    """Return a masked parameter as a duplicate. Programs renew masks through ``.data``, which would race with the copy
+    unnoticed, and make the snapshots of equal replicas differ."""
+    if item.is_mask and item.tensor.nbytes <= MAX_MASK_BYTES:
+        return replace(item, tensor=item.tensor.detach().clone())
+    return item
 
 
 def _by_device(copies: Iterable[ItemCopy]) -> tuple[list[ItemCopy], dict[torch.device, list[ItemCopy]]]:

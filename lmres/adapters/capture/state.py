@@ -43,6 +43,7 @@ class Item:
 
     An own item may have ``parts``, its rows on a device. Then its tensor gives only shape and type.
     ``is_fleeting``: a shared item that may change at any moment, so it is copied like an own one, and is not checked.
+    ``is_mask``: a trained parameter with non-finite values, which the program may write again before each forward.
     """
 
     name: str
@@ -50,6 +51,7 @@ class Item:
     parameter: bool = False
     parts: Sequence[torch.Tensor] = ()
     is_fleeting: bool = False
+    is_mask: bool = False
 
 
 class ShardSpec(TypedDict):

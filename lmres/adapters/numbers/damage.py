@@ -232,7 +232,11 @@ class DamageWatch:
         """Stop the worker if the program ends without having repaired its model. ``when``: for the message."""
         if not self.recovery.is_awaited or self._suspicion is None or self._suspicion.harmless is not None:
             return
-        if self.recovery.was_left_damaged or any(finding.role == PARAMETER for finding in self.review()):
+        if self._inspector.has_models:
+            is_damaged = any(finding.role == PARAMETER for finding in self.review())
+        else:
+            is_damaged = self.recovery.was_left_damaged
+        if is_damaged:
             self.found = self.recovery.give_up(when)
 
     def _is_harmless(self, finding: Finding) -> bool:

@@ -60,6 +60,11 @@ class Inspector:
     def has_accepted(self) -> bool:
         return bool(self._accepted)
 
+    @property
+    def has_models(self) -> bool:
+        """Whether the program still holds a model."""
+        return len(self._objects.roots) > 0
+
     def is_accepted(self, tensor: torch.Tensor) -> bool:
         """Return whether this parameter or running variance may have non-finite elements."""
         return (id(tensor), PARAMETER) in self._accepted or (id(tensor), VARIANCE) in self._accepted

@@ -153,6 +153,16 @@ def test_a_disk_with_room_for_two_states(
     assert capsys.readouterr().err == ""
 
 
+@pytest.mark.parametrize(("value", "is_saved"), [(-torch.inf, True), (torch.nan, False)])
+def test_an_infinite_parameter_is_saved_and_nan_is_not(tmp_path: Path, value: float, is_saved: bool) -> None:
+    program = Program(tmp_path)
+    next(program.model.parameters()).data.view(-1)[0] = value
+    for _ in range(3):
+        program.optimizer.step()
+    written()
+    assert bool(saved(tmp_path)) == is_saved
+
+
 def test_a_step_that_the_scaler_skips_is_counted(tmp_path: Path) -> None:
     program = Program(tmp_path)
     scaler = torch.amp.GradScaler("cpu")

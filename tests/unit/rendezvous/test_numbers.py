@@ -1,5 +1,7 @@
 """The plans that follow from bad numbers."""
 
+import pytest
+
 from lmres.link.messages import Trouble
 from tests.golden.story import started
 
@@ -31,7 +33,7 @@ def test_the_strike_is_taken_back_if_nan_comes_again():
 
 
 def test_a_node_that_was_replaced_for_the_data_is_readmitted():
-    story = started(checkpointing=True).joins("s")
+    story = started(checkpointing=True, on_nonfinite="retry").joins("s")
     finds(story, 17)
     assert [each.node_id for each in finds(story, 50).quarantined] == ["b"]
     plan = finds(story, 50, "s")
@@ -48,7 +50,7 @@ def test_nan_at_a_step_that_was_finite_before_points_at_the_node_and_a_spike_doe
 
 
 def test_nan_at_ever_new_steps_is_bounded_if_nothing_becomes_safe():
-    story = started(checkpointing=True, bad_numbers_limit=2)
+    story = started(checkpointing=True, on_nonfinite="retry", bad_numbers_limit=2)
     assert [finds(story, step, None, safe=5).exit_code for step in (2000, 9000, 30_000)] == [None, None, 76]
 
 
@@ -60,7 +62,7 @@ def test_updates_that_the_restored_state_has_are_not_called_left_out():
 
 
 def test_nan_that_no_rank_is_named_for_gives_no_strike_and_is_bounded():
-    story = started(checkpointing=True, bad_numbers_limit=2)
+    story = started(checkpointing=True, on_nonfinite="retry", bad_numbers_limit=2)
     plans = [finds(story, step, None) for step in (10, 20, 1500, 1510, 1520)]
     assert [(plan.exit_code, plan.strikes) for plan in plans] == [(None, ())] * 4 + [(76, ())]
 
@@ -85,3 +87,37 @@ def test_a_spike_that_comes_back_costs_twice_as_many_updates_up_to_a_bound():
 def test_without_a_state_from_before_a_spike_nothing_is_left_out():
     plan = finds(started(checkpointing=True, on_spike="skip"), 100, None, until=110, safe=150)
     assert (plan.action, plan.recovery_step, plan.skipped) == ("restart", 150, ())
+
+
+def leaves_to_program(story, step, *, reaction):
+    """Report NaN with which the program trains on (``report``), or from which it has not recovered (``recover``)."""
+    trouble = Trouble(kind="nonfinite", since=step - 1, step=step, is_left_to_program=True)
+    cause = story.cause("b", "bad_numbers", f"in step {step}", step=step, trouble=trouble)
+    return story.sees("a", cause, weight="primary", attributed=True, reaction=reaction)
+
+
+def test_auto_takes_the_strike_back_and_remembers_that_the_program_causes_nan():
+    story = started(checkpointing=True).joins("s")
+    finds(story, 16)
+    leaves_to_program(story, 16, reaction="report").exits("b", -9, step=30)
+    plan = story.holds("a", "0@15/1^1").holds("b", "1@15/1^1").holds("s").commits()
+    assert (plan.quarantined, len(plan.strikes)) == ((), 1), "only the crash counts"
+    assert [each.is_left_to_program for each in plan.troubles] == [True]
+
+
+@pytest.mark.parametrize(("step", "exit_code"), [(16, 76), (90, None)])
+def test_auto_ends_the_run_only_for_steps_that_were_repeated(step, exit_code):
+    story = started(checkpointing=True)
+    finds(story, 16)
+    leaves_to_program(story, step, reaction="recover")
+    assert story.holds("a", "0@15/1^1").holds("b", "1@15/1^1").commits().exit_code == exit_code
+
+
+def test_auto_leaves_nan_to_the_program_at_the_limit():
+    story = started(checkpointing=True, bad_numbers_limit=2)
+    plans = [finds(story, step, None) for step in (10, 20, 30)]
+    assert [(plan.exit_code, plan.troubles[-1].is_left_to_program) for plan in plans] == [
+        (None, False),
+        (None, False),
+        (None, True),
+    ]

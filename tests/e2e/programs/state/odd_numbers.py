@@ -57,7 +57,7 @@ if args.mask == "setup":
 else:  # this weight decay turns the mask and its moments into NaN in each update
     optimizer = torch.optim.Adam(parallel.parameters(), lr=1e-2, weight_decay=1e-2)
 scaler = torch.amp.GradScaler("cpu", init_scale=2.0**40, enabled=not args.fsdp)
-for step in range(1, 81):
+for step in range(1, 71):
     drawn = torch.Generator().manual_seed(1000 * step + rank)
     x = torch.randn(8, FEATURES, generator=drawn)
     y = torch.randint(CLASSES - 1, (8,), generator=drawn)
