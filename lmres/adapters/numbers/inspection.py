@@ -133,7 +133,7 @@ def count_not_finite(values: torch.Tensor) -> int:
     with quiet():
         if is_finite(values):
             return 0
-        return values.numel() - int(scalar(_widened(values).isfinite().count_nonzero()))
+        return int(values.numel() - scalar(_widened(values).isfinite().count_nonzero()))
 
 
 def has_nan(roots: Iterable[torch.nn.Module]) -> bool:
