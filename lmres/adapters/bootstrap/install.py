@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from torch.nn.modules.module import register_module_parameter_registration_hook
 
 from lmres.adapters.bootstrap import crash, last_words
-from lmres.adapters.interpose import patches
+from lmres.adapters.interpose import compiler, patches
 from lmres.adapters.runtime import build_locks, compiled, gloo_threads, group_store, signals, start_parts, steps
 from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.runtime.reporter import Reporter
@@ -52,6 +52,7 @@ def install(session: WorkerSession, state: str | None, watch: str | None, replic
         for call in after_steps:
             call()
 
+    compiler.hide_package()
     gloo_threads.install()
     group_store.install()
     build_locks.install()

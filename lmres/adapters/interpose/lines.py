@@ -2,16 +2,20 @@
 
 Since Python 3.12, ``sys.monitoring`` does that. Before, a trace function slows every call. So it takes itself off when
 a function is called, and leaves an object with that frame whose end puts it on again. There a debugger or ``coverage``
-goes first, and the lines are then not followed.
+goes first, and the lines are followed again from the first step after it has detached.
 """
 
 from __future__ import annotations
 
 import atexit
 import contextlib
+import functools
+import itertools
+import operator
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from inspect import CO_ASYNC_GENERATOR, CO_COROUTINE, CO_GENERATOR
+from sys import gettrace, settrace  # Python's own functions, also while ``tracing`` replaces those in ``sys``
 from threading import get_ident
 from types import CodeType, FrameType
 
@@ -92,29 +96,35 @@ class _Traced:
     def __init__(self, on_line: Callable[[FrameType, int], None]) -> None:
         self._on_line = on_line
         self._frames: set[int] = set()
+        self._renewals: dict[tuple[int, int], Callable[[], None]] = {}
+        """While frames are followed, how to put the trace function on: by thread and id of the present function."""
+        self._renew = _call_by_tracer(self._renewals)
+        self._left = type("_Left", (_Left,), {"__slots__": (), "__del__": staticmethod(self._renew)})
         atexit.register(self.stop)
 
     def follow(self, frames: Sequence[FrameType]) -> None:
         self._frames = set(map(id, frames))
-        for frame in frames if sys.gettrace() in (None, self._at_call) else ():
-            if frame.f_trace is None or type(frame.f_trace) is _Left:
-                frame.f_trace = self._at_event
+        self._renewals[_MAIN, id(None)] = functools.partial(settrace, self._at_call)
+        if gettrace() in (None, self._at_call):
+            for frame in frames:
+                frame.f_trace = self._at_event  # a debugger that has detached may have left its function here
 
     def renew(self) -> None:
-        if self._frames and sys.gettrace() is None and get_ident() == _MAIN:
-            sys.settrace(self._at_call)
+        self._renew()
 
     def stop(self) -> None:
         self._frames = set()
-        if sys.gettrace() == self._at_call:
-            sys.settrace(None)
+        self._renewals.clear()
+        if gettrace() == self._at_call:
+            settrace(None)
 
     def _at_call(self, frame: FrameType, event: str, argument: object) -> _Left | None:
         code = frame.f_code
-        if code.co_flags & SUSPENDS or code in _OURS or sys.gettrace() != self._at_call:
+        if code.co_flags & SUSPENDS or code is _RENEW or gettrace() != self._at_call:
             return None
-        sys.settrace(None)
-        return _Left(self)
+        settrace(None)
+        left: _Left = self._left()
+        return left
 
     def _at_event(self, frame: FrameType, event: str, argument: object) -> None:
         if id(frame) in self._frames and event in ("line", "return"):
@@ -122,25 +132,31 @@ class _Traced:
 
 
 class _Left:
-    """The trace function of a frame that was called."""
+    """The trace function of a frame that was called. The finalizer of a subclass renews the tracing."""
 
-    __slots__ = ("_traced",)
-
-    def __init__(self, traced: _Traced) -> None:
-        self._traced = traced
+    __slots__ = ()
 
     def __call__(self, frame: FrameType, event: str, argument: object) -> None:
         return None
 
-    def __del__(self) -> None:
-        self._traced.renew()
+
+def _call_by_tracer(actions: dict[tuple[int, int], Callable[[], None]]) -> Callable[[], object]:
+    """Return ``lambda: actions.get((get_ident(), id(gettrace())), tuple)()``, but built from C functions only.
+
+    It runs when a function that the loop has called returns. If that function is ``breakpoint()``, the debugger is
+    waiting for the next Python frame, and would stop in ours.
+    """
+    threads = itertools.starmap(get_ident, itertools.repeat(()))
+    tracers = itertools.starmap(gettrace, itertools.repeat(()))
+    keys = zip(threads, map(id, tracers), strict=False)
+    chosen = map(actions.get, keys, itertools.repeat(tuple))
+    return functools.partial(next, map(operator.methodcaller("__call__"), chosen))
 
 
 _MAIN = get_ident()
-_OURS = {_Left.__del__.__code__, _Traced.renew.__code__}
+_RENEW = _Traced.renew.__code__
 Lines = _Monitored if sys.version_info >= (3, 12) else _Traced
 """``on_line(frame, line)`` is called before each line of such a frame, and when it returns."""
 
 for _each in (_Monitored._at_line, _Monitored._at_return, _Traced._at_call, _Traced._at_event, _Left.__call__):
     untraced(_each.__code__, all_below=True)
-untraced(_Left.__del__.__code__, all_below=True)

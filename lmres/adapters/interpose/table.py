@@ -90,6 +90,12 @@ END_OF_GROUPS = Patch(
     purpose="record the wait; let gloo's threads finish, or the process may hang at its end",
     reason="no hook follows the end of a group",
 )
+TRACERS = Patch(
+    "sys.settrace .gettrace",
+    when="during a resume, and between a step and the next iteration if a snapshot is due or the mode is quorum",
+    purpose="let a debugger or `coverage` attach and detach while `lmres` traces",
+    reason="a thread has only one trace function",
+)
 CRASHES = Patch(
     "sys.excepthook",
     purpose="report an exception to the agent, then call the earlier hook",
@@ -103,6 +109,12 @@ IMPORTS = Patch(
     when=SET_UP,
     purpose="check in a warm worker that the program sets the variables that its imports have had",
     reason="no hook sees the import of a module that is loaded",
+)
+COMPILER = Patch(
+    "torch._dynamo.trace_rules.check_file",
+    when=IMPORTED,
+    purpose="keep `torch.compile` from compiling functions of `lmres`",
+    reason="a package on its list of skipped files causes a graph break where traced code calls it",
 )
 SKIPPED_STEPS = Patch(
     "torch.amp.grad_scaler.GradScaler.step",
@@ -198,6 +210,18 @@ SANDBOX = Patch(
     when="in a restarted worker, until its state is restored",
     purpose="keep the files that the loop has written",
     reason="an audit hook can refuse a call, but not give another file, or skip it",
+)
+SENDS = Patch(
+    "socket.socket.send .sendall .sendto .sendmsg ssl.SSLSocket.send",
+    when="in a restarted worker that runs a profiler written in C, until its state is restored",
+    purpose="keep repeated code from sending its messages again",
+    reason="the profiler has the profile function, which otherwise shows these calls",
+)
+BREAKPOINTS = Patch(
+    "bdb.Bdb.set_trace",
+    when="during the warm-up iteration of a resume",
+    purpose="skip `breakpoint()`, whose prompt would be hidden with the rest of that iteration's output",
+    reason="`sys.breakpointhook` does not cover `pdb.set_trace`",
 )
 HIDING = Patch(
     "os.stat os.lstat os.listdir os.scandir os.mkdir",

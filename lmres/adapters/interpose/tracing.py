@@ -1,11 +1,22 @@
-"""Trace the lines of a few frames for a moment. A debugger or ``coverage`` that traces already misses no event."""
+"""Trace a few frames of the program, and share Python's trace function with the program's own tools.
+
+A thread has one trace function, and each frame has one more. A debugger or ``coverage`` needs the same two places. So
+while lmres traces, it owns both, and passes every event on to that tool, the *guest*. ``sys.settrace`` and
+``sys.gettrace`` are replaced for that time, and then set and return the guest. A tool can therefore attach or detach at
+any moment without ending our tracing, and a program that looks for a debugger does not find lmres.
+"""
+
+from __future__ import annotations
 
 import atexit
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Container
+from sys import gettrace, settrace  # Python's own functions, also while those in ``sys`` are replaced
+from threading import get_ident
 from types import FrameType
 from typing import Any
 
+from lmres.adapters.interpose import patches, profile_hook, table
 from lmres.adapters.interpose.patches import untraced
 
 TraceFunction = Callable[..., Any]
@@ -15,74 +26,267 @@ OnEvent = Callable[[FrameType, str], None]
 Choose = Callable[[FrameType], tuple[OnEvent, bool] | None]
 """Returns what gets the events of a frame, and whether it needs each instruction. None: the frame is not traced."""
 
+_started: list[Tracing] = []
+"""The tracings that are on. The last one owns the trace function, and an earlier one is its guest."""
+
 
 class Tracing:
     """One tracing of the thread that starts it."""
 
     def __init__(self) -> None:
         self.is_on = False
+        self.only_names: Container[str] | None = None
+        """If set, calls of functions with other names are not looked at, which is much faster."""
+        self._is_paused = False
+        self._may_have_lost_frames = False
+        """The guest has changed. It may have replaced or deleted the trace functions of running frames."""
+        self._thread = 0
         self._choose: Choose = lambda frame: None
-        self._before: TraceFunction | None = None
+        self._guest: TraceFunction | None = None
+        self._dispatch = self._on_call
+        self._running: dict[int, _Local] = {}
+        """Our trace functions by the id of their frame, so that one which a debugger has replaced can be put back."""
         atexit.register(self.stop)  # a loop may end while it is traced, and later this module's names are gone
+
+    @property
+    def sees_calls(self) -> bool:
+        return self.is_on and not self._is_paused and gettrace() is self._dispatch
 
     def start(self, running: Choose, called: Choose = lambda frame: None) -> None:
         """``running`` is asked for the frames that run now, and ``called`` for those that begin later."""
         self.stop()
-        self.is_on, self._choose, self._before = True, called, sys.gettrace()
-        frame: FrameType | None = sys._getframe(1)
-        while frame is not None:
+        self.is_on = True
+        self._is_paused = False
+        self._choose = called
+        self._thread = get_ident()
+        if gettrace() is not self._dispatch:
+            self._guest = gettrace()
+        if not _started:
+            patches.put(table.TRACERS, sys, "settrace", _set_guest)
+            patches.put(table.TRACERS, sys, "gettrace", _get_guest)
+        _started.append(self)
+        for frame in _running_frames():
             if chosen := running(frame):
-                frame.f_trace = _Local(self, frame, frame.f_trace, *chosen)
-            frame = frame.f_back
-        sys.settrace(self._on_call)
+                self.follow(frame, *chosen)
+        self._take_over()
 
     def stop(self) -> None:
         if not self.is_on:
             return
         self.is_on = False
-        if sys.gettrace() == self._on_call:  # else a debugger has taken over
-            sys.settrace(self._before)
-        frame: FrameType | None = sys._getframe()  # at the exit there is no caller
-        while frame is not None:
-            self._leave(frame)
-            frame = frame.f_back
+        _started.remove(self)
+        for other in _started:
+            if other._guest is self._dispatch:
+                other._guest = self._guest
+        if not _started:
+            patches.remove(table.TRACERS)
+        self.leave_all()
+        self._running.clear()
+        if get_ident() == self._thread and gettrace() in (None, self._dispatch):
+            settrace(self._guest)
 
-    def _leave(self, frame: FrameType) -> None:
-        if isinstance(local := frame.f_trace, _Local) and local.tracing is self:
-            frame.f_trace, frame.f_trace_opcodes = local.theirs, local.had_opcodes
+    def keep_on(self, *, is_paused: bool = False) -> None:
+        """Trace again after Python has dropped a trace function that has raised. While paused, only the guest gets
+        events, and without a guest the program runs at full speed."""
+        self._is_paused = is_paused
+        if gettrace() not in (None, self._dispatch):
+            self._adopt_guest()
+        elif self._is_owner():
+            self._install()
+
+    def expect_guest(self) -> None:
+        """Take the trace function back right after C code has set it, as ``coverage`` does. Call this on the audit
+        event ``sys.settrace``, which comes before the change."""
+        if self._is_owner():
+            profile_hook.add(self._after_foreign_change)
+
+    def follow(self, frame: FrameType, on_event: OnEvent, needs_opcodes: bool) -> None:
+        """Give the events of a running frame to ``on_event``, in place of an earlier function."""
+        local = self._wrap(frame)
+        local.on_event = on_event
+        local.needs_opcodes = needs_opcodes
+        local.attach(frame)
+
+    def handler_of(self, frame: FrameType) -> OnEvent | None:
+        local = self._local_of(frame)
+        return None if local is None else local.on_event
+
+    def leave(self, frame: FrameType) -> None:
+        """Stop following a frame. The guest still gets its events."""
+        local = self._local_of(frame)
+        if local is None:
+            return
+        local.on_event = None
+        local.needs_opcodes = False
+        frame.f_trace_opcodes = local.had_opcodes
+        if self._guest is None:
+            local.theirs = local.ours_before
+        if not self.is_on or local.theirs is None:
+            self._running.pop(id(frame), None)
+            frame.f_trace = local.theirs
+
+    def leave_all(self) -> None:
+        for frame in _running_frames():
+            self.leave(frame)
+
+    def _is_owner(self) -> bool:
+        return self.is_on and _started[-1] is self and get_ident() == self._thread
+
+    def _local_of(self, frame: FrameType) -> _Local | None:
+        local = frame.f_trace
+        return local if isinstance(local, _Local) and local.tracing is self else None
+
+    def _wrap(self, frame: FrameType) -> _Local:
+        local = self._local_of(frame) or _Local(self, frame)
+        self._running[id(frame)] = local
+        return local
+
+    def _install(self) -> None:
+        is_needed = not self._is_paused or self._guest is not None
+        settrace(self._dispatch if is_needed else None)
+
+    def _take_over(self) -> None:
+        """Put our trace functions in front of those that the guest has given to the running frames."""
+        self._may_have_lost_frames = False
+        for frame in _running_frames():
+            local = self._running.get(id(frame))
+            if local is not None and local.code is frame.f_code and frame.f_trace is not local:
+                local.theirs = frame.f_trace
+                local.attach(frame)
+            elif frame.f_trace is not None and not _is_ours(frame.f_trace):
+                self._wrap(frame).attach(frame)
+        self._install()
+
+    def _adopt_guest(self) -> None:
+        """Make whatever has replaced our trace function the guest."""
+        if not self._is_owner():
+            return
+        found = gettrace()
+        if found is not self._dispatch and found is not self._guest:
+            self._guest = found
+            self._may_have_lost_frames = True
+        if self._may_have_lost_frames:
+            self._take_over()
+        elif found is not self._dispatch:  # coverage installs itself again at each call
+            self._install()
+
+    def _after_foreign_change(self, frame: FrameType, event: str, argument: object) -> None:
+        profile_hook.remove(self._after_foreign_change)
+        self._adopt_guest()
 
     def _on_call(self, frame: FrameType, event: str, argument: object) -> Any:
-        self._leave(frame)  # a generator is called again after each yield
-        theirs = None
-        if self._before is not None:
-            theirs = self._before(frame, event, argument)
-            if sys.gettrace() != self._on_call:  # coverage installs itself again, and a debugger may have ended
-                self._before = sys.gettrace()
-                sys.settrace(self._on_call)
-        chosen = self._choose(frame) if self.is_on else None
-        return _Local(self, frame, theirs, *chosen) if chosen else theirs
+        is_wanted = self.only_names is None or frame.f_code.co_name in self.only_names
+        if not is_wanted and self._guest is None and not self._may_have_lost_frames:
+            return None
+        if not self.is_on:  # the program has saved this function, and has set it again
+            settrace(self._guest)
+            return None if self._guest is None else self._guest(frame, event, argument)
+        if frame.f_globals is _GLOBALS:  # a debugger must not stop in the function that has just attached it
+            return None
+        self._running.pop(id(frame), None)  # of an earlier frame at this address
+        if is_wanted and not self._is_paused:
+            if chosen := self._choose(frame):
+                self.follow(frame, *chosen)
+            else:
+                self.leave(frame)  # a generator is called again after each yield
+        if self._guest is not None:
+            self._call_guest(self._guest, frame, argument)
+        self._adopt_guest()
+        return None  # the frame keeps the trace function that it has now
+
+    def _call_guest(self, guest: TraceFunction, frame: FrameType, argument: object) -> None:
+        local = self._local_of(frame)
+        theirs = guest(frame, "call", argument)
+        if theirs is not None or local is not None:
+            local = local or _Local(self, frame)
+            local.theirs = theirs or local.theirs
+            self._running[id(frame)] = local
+            local.attach(frame)
 
 
 class _Local:
-    """The trace function of one frame. ``theirs``: the one that it would have without us."""
+    """The trace function of one frame. ``theirs``: the one that the frame would have without us."""
 
-    def __init__(
-        self, tracing: Tracing, frame: FrameType, theirs: TraceFunction | None, on_event: OnEvent, needs_opcodes: bool
-    ) -> None:
-        self.tracing, self.theirs, self.had_opcodes = tracing, theirs, frame.f_trace_opcodes
-        self._on_event = on_event
-        frame.f_trace_opcodes |= needs_opcodes
+    __slots__ = ("code", "had_opcodes", "needs_opcodes", "on_event", "ours_before", "theirs", "tracing")
+
+    def __init__(self, tracing: Tracing, frame: FrameType) -> None:
+        self.tracing = tracing
+        self.code = frame.f_code
+        self.theirs: TraceFunction | None = frame.f_trace
+        self.ours_before = self.theirs if self.theirs is not None and _is_ours(self.theirs) else None
+        """What another part of lmres had set. It gets the frame back when no guest needs it."""
+        self.had_opcodes = frame.f_trace_opcodes
+        self.on_event: OnEvent | None = None
+        self.needs_opcodes = False
+
+    def attach(self, frame: FrameType) -> None:
+        frame.f_trace = self
+        frame.f_trace_opcodes = self.had_opcodes or self.needs_opcodes
 
     def __call__(self, frame: FrameType, event: str, argument: object) -> Any:
-        if self.tracing.is_on:
-            self._on_event(frame, event)
-        if self.theirs is not None and (event != "opcode" or self.had_opcodes):
-            following = self.theirs(frame, event, argument)
-            self.theirs = following or self.theirs
-            if frame.f_trace is not self:
-                return following
-        return None  # the frame keeps the trace function that it has now
+        tracing = self.tracing
+        if event == "return":
+            tracing._running.pop(id(frame), None)
+        if self.on_event is not None and tracing.is_on and not tracing._is_paused:
+            try:
+                self.on_event(frame, event)
+            except BaseException:  # Python now removes this function from the frame
+                tracing._running.pop(id(frame), None)
+                raise
+        if tracing._guest is None:  # a tool that has detached may have left its function behind
+            self.theirs = self.ours_before
+        if self.theirs is None or (event == "opcode" and not self.had_opcodes):
+            return None  # the frame keeps the trace function that it has now
+        following = self.theirs(frame, event, argument)
+        if not tracing.is_on:
+            return following
+        self.theirs = following or self.theirs
+        if not (self.needs_opcodes and frame.f_trace_opcodes):  # since Python 3.13, pdb switches them on and off
+            self.had_opcodes = frame.f_trace_opcodes
+        tracing._may_have_lost_frames |= frame.f_trace is not self and frame.f_trace is not self.theirs
+        if self.on_event is not None or frame.f_trace is not None:
+            self.attach(frame)
+        tracing._adopt_guest()
+        return None
 
 
-for _traced in (Tracing._on_call, _Local.__call__):
+def _is_ours(function: TraceFunction) -> bool:
+    return str(getattr(function, "__module__", "")).startswith("lmres.")
+
+
+def _running_frames() -> list[FrameType]:
+    found = []
+    frame = sys._getframe().f_back
+    while frame is not None:
+        if frame.f_globals is not _GLOBALS:
+            found.append(frame)
+        frame = frame.f_back
+    return found
+
+
+def _set_guest(function: TraceFunction | None, /) -> None:
+    """``sys.settrace`` while lmres traces. A tool may keep this function, and call it later or in another thread."""
+    owner = _started[-1] if _started else None
+    if owner is None or not owner._is_owner():
+        settrace(function)
+        return
+    if function is owner._dispatch:
+        return
+    settrace(None)  # neither the old guest nor the new one is to see the calls below
+    owner._guest = function
+    owner._take_over()
+    owner._may_have_lost_frames = True  # pdb deletes the functions of the frames after this call
+
+
+def _get_guest() -> TraceFunction | None:
+    """``sys.gettrace`` while lmres traces."""
+    found = gettrace()
+    for tracing in reversed(_started):
+        if found is tracing._dispatch:
+            found = tracing._guest
+    return found
+
+
+_GLOBALS = globals()
+for _traced in (Tracing._on_call, Tracing._after_foreign_change, _Local.__call__, _set_guest):
     untraced(_traced.__code__, all_below=True)

@@ -10,7 +10,7 @@ import functools
 import inspect
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, TypeVar
 
 import torch
@@ -24,6 +24,7 @@ from lmres.adapters.interpose.imports import when_imported
 from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.program.registry import WeakRegistry
 from lmres.adapters.program.tuning import settings_of
+from lmres.adapters.runtime import compiled_steps
 from lmres.adapters.runtime.steps import around_steps
 from lmres.adapters.spi.framework import shield
 from lmres.adapters.spi.outside import inner_code
@@ -43,16 +44,18 @@ class ForwardPatch:
         main = threading.get_ident()
         self._engine = engine
         self._within = False
+        patch = self
 
+        # With stacks, torch.profiler takes the variable ``self`` of this function for the module, without a check.
         @patches.replacing(table.FORWARDS, torch.nn.Module, "__call__")
-        def __call__(module: torch.nn.Module, *args: object, **kwargs: object) -> object:
+        def __call__(self: torch.nn.Module, *args: object, **kwargs: object) -> object:
             if is_compiling() or engine.inside or threading.get_ident() != main or transformed() is not None:
-                return original(module, *args, **kwargs)
+                return original(self, *args, **kwargs)
             if traced() is None:
-                self.begin(module, args, kwargs)
+                patch.begin(self, args, kwargs)
             with engine.ours:
-                result = original(module, *args, **kwargs)
-            self.end(module, result)
+                result = original(self, *args, **kwargs)
+            patch.end(self, result)
             return result
 
     def begin(self, module: torch.nn.Module, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
@@ -106,6 +109,10 @@ class _InnerStep:
 
     optimizer: Any = None
     has_outer = False
+    is_compiled = False
+    """A step has run inside a compiled graph. No code of ours runs before such a step, so each backward prepares it."""
+    skips_compiled = False
+    """The next such step is left out. Dynamo guards on this, and compiles again when it changes."""
 
 
 def patch_steps(engine: ProgramEngine) -> None:
@@ -129,9 +136,17 @@ def patch_steps(engine: ProgramEngine) -> None:
                 if "step" in vars(kind) and not hasattr(vars(kind)["step"], "hooked"):
                     patches.wrap(table.INHERITED_STEPS, kind, "step", counted)
 
+    def stepped_in_graph(optimizer: Optimizer) -> None:
+        if engine.outside():
+            inner.is_compiled = True
+            engine.attempted(optimizer)
+        else:
+            inner.optimizer = optimizer
+
     bases: set[type] = {torch.optim.Optimizer}
     counted = functools.partial(_step, engine, inner)
     around_steps(counted)
+    compiled_steps.listeners.append(stepped_in_graph)
     _count_backwards(engine, inner)
     _after_init(table.OPTIMIZERS, torch.optim.Optimizer, optimizer_built)
     # Later ones are captured like any object of the program.
@@ -170,8 +185,7 @@ def _count_backwards(engine: ProgramEngine, inner: _InnerStep) -> None:
         site = id(caller.f_code), caller.f_lasti
         if site in stepping:
             engine.before_step()
-        if engine.checkpointer is not None:
-            engine.checkpointer.at_backward(args[0], is_of_loss=bool(kwargs.get("accumulate_grad")))
+        _begin_backward(engine, args[0], is_of_loss=bool(kwargs.get("accumulate_grad")))
         inner.optimizer = None
         with engine.ours:
             result = original(*args, **kwargs)
@@ -181,9 +195,17 @@ def _count_backwards(engine: ProgramEngine, inner: _InnerStep) -> None:
         if stepped is not None or not (engine.objects.optimizers or args[_CREATES_GRAPH]):
             engine.before_step()
             engine.attempted(stepped)
+        elif inner.is_compiled:
+            engine.before_step()
+            inner.skips_compiled = engine.is_skipped(None)
         elif engine.checkpointer is not None:
             engine.checkpointer.at_work()
         return result
+
+
+def _begin_backward(engine: ProgramEngine, tensors: Sequence[torch.Tensor], *, is_of_loss: bool) -> None:
+    if engine.checkpointer is not None:
+        engine.checkpointer.at_backward(tensors, is_of_loss=is_of_loss)
 
 
 def _is_own(function: object) -> bool:
@@ -199,7 +221,9 @@ def _step(engine: ProgramEngine, inner: _InnerStep, original: Callable[..., Any]
 
     def step(self: Optimizer, *args: Any, **kwargs: Any) -> object:
         if is_compiling():
-            return original(self, *args, **kwargs)
+            result = None if inner.skips_compiled else original(self, *args, **kwargs)
+            compiled_steps.note(self)
+            return result
         if engine.inside or threading.get_ident() != main:
             inner.optimizer = self
             return None if not inner.has_outer and engine.is_skipped(None) else original(self, *args, **kwargs)
@@ -254,3 +278,8 @@ def _scaled_step(engine: ProgramEngine, original: Callable[..., object]) -> Call
         return result
 
     return step
+
+
+# These call no code of the program, so the compiler need not look at the functions of torch that they call.
+for _ours in (ForwardPatch.begin, ForwardPatch.end, _begin_backward):
+    patches.untraced(_ours.__code__, all_below=True)

@@ -29,10 +29,10 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from types import FrameType
+from types import BuiltinFunctionType, FrameType, MethodDescriptorType
 from typing import Any, Literal
 
-from lmres.adapters.interpose import patches, table
+from lmres.adapters.interpose import patches, profile_hook, table
 from lmres.adapters.interpose.patches import untraced
 from lmres.adapters.program.outputs import places
 from lmres.adapters.resume import silence
@@ -57,7 +57,11 @@ _READS_REMOTELY = re.compile(
 )
 _CALLBACK = re.compile(r"_?(on|log|save|write|flush|upload|push)(_|$)")
 _SAVERS = {("torch.serialization", "save"): "f", ("safetensors.torch", "save_file"): "filename"}
-_LOOKS_AT_CALLER = frozenset({"builtins", "sys", "inspect", "typing", "collections", "enum", "warnings", "logging"})
+_DEBUGGERS = ("pdb", "bdb", "ipdb.__main__", "pudb", "debugpy.public_api")
+_LOOKS_AT_CALLER = frozenset(
+    {"builtins", "sys", "inspect", "typing", "collections", "enum", "warnings", "logging", *_DEBUGGERS}
+)
+_SENDS = ("send", "sendall", "sendto", "sendmsg")
 
 
 class RefusedCall(BaseException):
@@ -109,6 +113,7 @@ class Sandbox:
         self.excuses = 0
         """Rises with each refusal and each loop that is left out."""
         self._after_refusal: Callable[[], None] = lambda: None
+        self._before_new_tracer: Callable[[], None] = lambda: None
         self._engine, self._is_of_loop, self._on_c_call = engine, is_of_loop, on_c_call
         self._main = threading.get_ident()
         self._since_s = 0.0
@@ -155,13 +160,40 @@ class Sandbox:
         """Call this function after each refused call. Python drops a trace function that has raised."""
         self._after_refusal = trace_again
 
+    def before_new_tracers(self, expect: Callable[[], None]) -> None:
+        """Call this function whenever code outside of lmres is about to set a trace function."""
+        self._before_new_tracer = expect
+
     def excuse(self) -> None:
         """Note that code was left out. An error after that ends only the call around it."""
         self.excuses += 1
 
     def watch_calls(self, *, is_on: bool) -> None:
-        if self._stage == "closed":
-            sys.setprofile(self._on_profile if is_on else None)
+        """Look at the calls of C functions, or stop that."""
+        if self._stage != "closed":
+            return
+        if not is_on:
+            profile_hook.remove(self._on_profile)
+        elif not profile_hook.add(self._on_profile):
+            self._watch_sends()
+
+    def _watch_sends(self) -> None:
+        """Watch sockets without a profile function. ``_guarded`` shows the other C functions that the program calls."""
+        if patches.is_installed(table.SENDS):
+            return
+
+        def watching(original: Callable[..., object]) -> Callable[..., object]:
+            def send(*args: object, **kwargs: object) -> object:
+                if self.is_guarding and threading.get_ident() == self._main:
+                    self._at_send(sys._getframe(1))
+                return original(*args, **kwargs)
+
+            return send
+
+        for name in _SENDS:
+            patches.wrap(table.SENDS, socket.socket, name, watching)
+        if (ssl := sys.modules.get("ssl")) is not None:
+            patches.wrap(table.SENDS, ssl.SSLSocket, "send", watching)
 
     def begin_round(self) -> None:
         self._silence = self._silence or silence.RoundSilence(self._refuse, self.guards)
@@ -187,13 +219,13 @@ class Sandbox:
         self._since_s, self._stage = dividing_time(), "closed"
         self._threads = {each.ident for each in threading.enumerate()} - {self._main}
         self._scratch.divert()
-        sys.setprofile(self._on_profile)
+        self.watch_calls(is_on=True)
 
     def end(self, *, keeps_files: bool = True) -> None:
         """Allow everything again. With ``keeps_files``, the files that the program has open go on in the real ones."""
-        if self._stage == "closed":
-            sys.setprofile(None)
+        self.watch_calls(is_on=False)
         self._stage = "ended"
+        patches.remove(table.SENDS)
         patches.remove(table.HIDING)
         patches.remove(table.SANDBOX)
         self.end_round(waits=False)
@@ -280,7 +312,11 @@ class Sandbox:
         raise RefusedCall(what) if threading.get_ident() == self._main else RuntimeError(f"lmres has refused {what}")
 
     def _on_audit(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if self._stage == "ended" or event == "object.__getattr__" or self._is_free:  # that comes with each traced call
+        if self._stage == "ended" or event == "object.__getattr__":  # that comes with each traced call
+            return
+        if event == "sys.settrace" and not module_of(sys._getframe().f_back or sys._getframe()).startswith("lmres."):
+            self._before_new_tracer()
+        if self._is_free:
             return
         # Nothing is refused in the set-up and its threads, so a new file gets the bytes of the one that it replaces.
         if self._stage != "closed" or threading.get_ident() in self._threads:
@@ -343,7 +379,11 @@ class Sandbox:
             self._silence.at_put(frame)
         is_sent = isinstance(owner, socket.socket) and name.startswith("send")
         is_sent |= type(owner).__name__ == "_SSLSocket" and name == "write"
-        if is_sent and not _is_below(frame, ("http.client", "multiprocessing", "lmres", "logging")):
+        if is_sent:
+            self._at_send(frame)
+
+    def _at_send(self, frame: FrameType) -> None:
+        if not _is_below(frame, ("http.client", "multiprocessing", "lmres", "logging")):
             self._refuse("a message to a server")
 
     def guard_call(self, frame: FrameType) -> None:
@@ -354,6 +394,8 @@ class Sandbox:
     def _guarded(self, called: Callable[..., object], /, *args: object, **kwargs: object) -> object:
         before = self.excuses
         try:
+            if self.is_guarding and not profile_hook.is_called(self._on_profile):  # the program uses a profiler
+                self._show_call(called, args)
             return called(*args, **kwargs)
         except (RefusedCall, Exception) as error:
             is_repeated = self._silence is not None and isinstance(error, FileExistsError)
@@ -363,8 +405,16 @@ class Sandbox:
             if type(error).__module__ == "sqlite3" and self._silence is None:
                 self.refused.append("a change of an SQLite database")
         self._after_refusal()  # Python has dropped the hook that has raised
-        sys.setprofile(self._on_profile)
+        self.watch_calls(is_on=True)
         return nothing_for(sys._getframe(1))
+
+    def _show_call(self, called: object, args: tuple[object, ...]) -> None:
+        """Look at a call of the program that the profile function may miss."""
+        self.watch_calls(is_on=True)
+        if isinstance(called, MethodDescriptorType) and args and isinstance(args[0], called.__objclass__):
+            called = called.__get__(args[0])
+        if isinstance(called, BuiltinFunctionType):
+            self._on_profile(sys._getframe(1), "c_call", called)
 
 
 def wrap_call(frame: FrameType, wrapper: Callable[..., object]) -> None:

@@ -13,10 +13,10 @@ import sys
 import traceback
 from collections.abc import Callable, Sequence
 from types import FrameType
-from typing import Any, Protocol
+from typing import Protocol
 
 from lmres.adapters.interpose.lines import instructions_kept
-from lmres.adapters.interpose.patches import untraced
+from lmres.adapters.interpose.tracing import Tracing
 from lmres.adapters.program import loop_end
 from lmres.adapters.program.route import Route, Site, calls_to
 from lmres.adapters.program.source import SourceLoop, Statement, Text, function_of
@@ -72,12 +72,10 @@ class Seeker:
         texts = [text for site in (*route.running, *route.ended) for text in (*site.calls, site.loop)]
         self._functions = {(text.module, text.function) for text in texts}
         self._names = {name for _, name in self._functions}
-        self._before: Any = None
+        self._tracing = Tracing()
         self._is_on = self._has_begun = False
         self._traced: dict[int, int] = {}
         self._while_on = contextlib.ExitStack()
-        for traced in (Seeker._on_call, _Follower.__call__):
-            untraced(traced.__code__, all_below=True)
 
     @property
     def has_route(self) -> bool:
@@ -85,7 +83,7 @@ class Seeker:
 
     @property
     def sees_calls(self) -> bool:
-        return self._is_on and sys.gettrace() == self._on_call
+        return self._tracing.sees_calls
 
     @property
     def is_running(self) -> bool:
@@ -108,58 +106,63 @@ class Seeker:
         """Go on in a frame that is at the head of this loop, or else at its first line."""
         self._follow_round = None
         self.keep_tracing()
-        assert isinstance(frame.f_trace, _Follower)
-        frame.f_trace.forget(frame, loop, is_inside=is_at_head or not loop.has(frame.f_lineno))
+        follower = self._follower_of(frame)
+        assert follower is not None
+        follower.forget(frame, loop, is_inside=is_at_head or not loop.has(frame.f_lineno))
 
     def keep_tracing(self) -> None:
         """Trace again after Python has dropped our function. But a round computes untraced."""
         if self._is_on:
             is_traced = self._follow_round is None or self._sandbox.is_guarding
-            sys.settrace(self._on_call if is_traced else None)
+            self._tracing.keep_on(is_paused=not is_traced)
             self._sandbox.watch_calls(is_on=is_traced)
 
     def end_loop(self, frame: FrameType, loop: SourceLoop) -> None:
         """Let a ``while`` loop in any running frame end with its present round."""
-        if not isinstance(frame.f_trace, _Follower):
-            frame.f_trace = _Follower(self, is_on_route=False)
-        frame.f_trace.ending.add(loop)
-        frame.f_trace_opcodes = True
+        follower = self._follower_of(frame) or _Follower(self, is_on_route=False)
+        follower.ending.add(loop)
+        self._tracing.follow(frame, follower, needs_opcodes=True)
 
     def drop_route(self) -> None:
         self.route, self._names = Route((), ()), set()
-        _untrace_frames()
+        self._tracing.leave_all()
 
     def start(self) -> None:
-        self._before, self._is_on = sys.gettrace(), True
+        self._is_on = True
         self._while_on.enter_context(instructions_kept())
         sys._getframe().f_trace_opcodes = True  # Python 3.12 traces no instructions unless a frame has asked before
-        for frame, _ in traceback.walk_stack(sys._getframe(1)):
-            self._on_call(frame, "", None)
         self._sandbox.after_refusals(self.keep_tracing)
-        sys.settrace(self._on_call)
+        self._sandbox.before_new_tracers(self._tracing.expect_guest)
+        self._tracing.only_names = _WATCHED | self._names  # the set-up must stay quick
+        self._tracing.start(self._choose, self._on_call)
 
     def stop(self) -> None:
         if self._is_on:
             self._is_on = False
-            sys.settrace(self._before)
+            self._tracing.stop()
             self._while_on.close()
-        _untrace_frames()
 
-    def _on_call(self, frame: FrameType, event: str, _: object) -> _Follower | None:
-        code = frame.f_code
-        if not self._has_begun and code.co_name not in _WATCHED and code.co_name not in self._names:
-            return None  # nearly all calls of the set-up, which must stay quick
-        if code.co_name in self._sandbox.WATCHED and event:
+    def _on_call(self, frame: FrameType) -> tuple[_Follower, bool] | None:
+        name = frame.f_code.co_name
+        if name in self._sandbox.WATCHED:
             self._sandbox.at_call(frame)
-        if code.co_name in UnreadTensors.WATCHED and event and self._unread is not None:
+        if name in UnreadTensors.WATCHED and self._unread is not None:
             self._unread.at_call(frame)
-        is_on_route = code.co_name in self._names and (module_of(frame), code.co_name) in self._functions
-        if not (is_on_route or (self.has_route and self._sandbox.guards(frame) and self.may_trace(frame))):
-            return None
-        if not isinstance(frame.f_trace, _Follower):  # a generator is called again after each yield
-            frame.f_trace = _Follower(self, is_on_route=is_on_route)
-        frame.f_trace_opcodes = self._has_begun
-        return frame.f_trace
+        return self._choose(frame)
+
+    def _choose(self, frame: FrameType) -> tuple[_Follower, bool] | None:
+        follower = self._follower_of(frame)  # a generator is called again after each yield
+        if follower is None:
+            name = frame.f_code.co_name
+            is_on_route = name in self._names and (module_of(frame), name) in self._functions
+            if not (is_on_route or (self.has_route and self._sandbox.guards(frame) and self.may_trace(frame))):
+                return None
+            follower = _Follower(self, is_on_route=is_on_route)
+        return follower, self._has_begun
+
+    def _follower_of(self, frame: FrameType) -> _Follower | None:
+        handler = self._tracing.handler_of(frame)
+        return handler if isinstance(handler, _Follower) else None
 
     def may_trace(self, frame: FrameType) -> bool:
         count = self._traced[id(frame.f_code)] = self._traced.get(id(frame.f_code), 0) + 1
@@ -170,9 +173,11 @@ class Seeker:
         site = self.site_of(frame, loop)
         if site is not None and not self._has_begun:
             self._has_begun = True
+            self._tracing.only_names = None
             self._stops.at_first_loop(frame)
             for each, _ in traceback.walk_stack(frame) if self._is_on else ():
-                each.f_trace_opcodes = isinstance(each.f_trace, _Follower)
+                if (follower := self._follower_of(each)) is not None:
+                    self._tracing.follow(each, follower, needs_opcodes=True)
         if site is not None and site not in self.route.running and self._is_on and not self.is_running:
             self._stops.at_ended(frame, loop, self.route.ended.index(site))
         return site
@@ -194,7 +199,7 @@ class Seeker:
 
 
 class _Follower:
-    """The trace function of one frame."""
+    """Gets the trace events of one frame."""
 
     def __init__(self, seeker: Seeker, *, is_on_route: bool) -> None:
         self._seeker, self._is_on_route = seeker, is_on_route
@@ -205,11 +210,11 @@ class _Follower:
         self._exit: tuple[int, SourceLoop] | None = None
         self._is_guarded = not is_on_route
 
-    def __call__(self, frame: FrameType, event: str, _: object) -> _Follower | None:
+    def __call__(self, frame: FrameType, event: str) -> None:
         seeker = self._seeker
         if not seeker._is_on or not (self._is_on_route or self.ending or seeker.may_trace(frame)):
-            frame.f_trace, frame.f_trace_opcodes = None, False
-            return None
+            seeker._tracing.leave(frame)
+            return
         if self.ending and event == "line":
             self._end_loops(frame)
         if self._is_on_route and event == "line":
@@ -228,7 +233,6 @@ class _Follower:
                 seeker._sandbox.guard_call(frame)
             if self._inside and seeker._on_call_in_loop is not None:
                 seeker._on_call_in_loop(frame)
-        return self if seeker._is_on else None
 
     def forget(self, frame: FrameType, loop: SourceLoop, *, is_inside: bool) -> None:
         """Wait for the head of this loop again, and unless ``is_inside`` also for its beginning."""
@@ -285,12 +289,6 @@ class _Follower:
                     seeker._stops.at_head(frame, loop, is_last=is_last and not line)
         if self._exit is not None and self._exit[0] == frame.f_lineno and seeker._is_on:
             seeker._stops.at_head(frame, self._exit[1], is_last=True)
-
-
-def _untrace_frames() -> None:
-    for frame, _ in traceback.walk_stack(sys._getframe()):
-        if isinstance(frame.f_trace, _Follower):
-            frame.f_trace, frame.f_trace_opcodes = None, False
 
 
 def is_loop(site: Site, frame: FrameType, loop: SourceLoop) -> bool:

@@ -4,8 +4,10 @@
 2. A call that reports to an experiment tracker is refused.
 3. From the first forward on, no work is handed to another thread or process, which might do it after the resume.
    Code that loads data may do that. A daemon thread may start, since it may be needed later.
+4. ``breakpoint()`` does not stop. But if a debugger is attached already, it may stop here, so the output stays visible.
 """
 
+import bdb
 import contextlib
 import logging
 import os
@@ -17,6 +19,7 @@ from inspect import CO_GENERATOR
 from types import FrameType
 from typing import Any
 
+from lmres.adapters.interpose import patches, table
 from lmres.adapters.variables import frames
 from lmres.adapters.variables.names import REPORTERS
 from lmres.adapters.variables.scopes import module_of, stack
@@ -38,6 +41,11 @@ class RoundSilence(contextlib.ExitStack):
         super().__init__()
         self.has_forward = self._has_refused_item = False
         self._refuse, self._guards, self._threads = refuse, guards, set(threading.enumerate())
+        if not isinstance(getattr(sys.gettrace(), "__self__", None), bdb.Bdb):
+            self.enter_context(patches.Within(table.BREAKPOINTS, bdb.Bdb, {"set_trace": _do_nothing}))
+            self._hide_output()
+
+    def _hide_output(self) -> None:
         _flush()
         with contextlib.suppress(OSError), open(os.devnull, "rb+") as nowhere:  # it may have no output
             self.callback(os.close, output := os.dup(1))
@@ -100,7 +108,7 @@ def is_loading(frame: FrameType) -> bool:
 
 
 def _do_nothing(*args: object, **kwargs: object) -> None:
-    """Stands for the work of a thread."""
+    """Stands for the work of a thread, or for a breakpoint."""
 
 
 def _flush() -> None:

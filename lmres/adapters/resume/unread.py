@@ -37,7 +37,7 @@ from torch.utils import _pytree as pytree
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from lmres.adapters.capture.tensors import quiet
-from lmres.adapters.interpose import patches, table
+from lmres.adapters.interpose import patches, profile_hook, table
 from lmres.adapters.interpose.imports import when_imported
 from lmres.adapters.interpose.patches import untraced
 from lmres.adapters.runtime.interrupts import pass_on
@@ -143,6 +143,7 @@ class UnreadTensors:
         is_plain = getattr(planner.commit_tensor, "__func__", None) is DefaultLoadPlanner.commit_tensor
         has_other_modes = torch._C._len_torch_dispatch_stack() > (self._mode is not None)
         is_seen = threading.get_ident() == self._main and self._is_watched() and not has_other_modes
+        is_seen = is_seen and not profile_hook.is_taken()
         return is_plain and is_seen and not self._is_over and not _has_program_thread()
 
     # -- noticing a use ------------------------------------------------------------------------------------------------
@@ -152,8 +153,7 @@ class UnreadTensors:
             self._mode = _BeforeUse(self._use)
             os.register_at_fork(after_in_child=self._in_child)
             torch._C._push_on_torch_dispatch_stack(self._mode)  # without a block, which would have to end in order
-            if sys.getprofile() is None:  # else it is the sandbox's, which calls ``at_c_call`` too
-                sys.setprofile(self._on_profile)
+            profile_hook.add(self._on_profile)
             for name in _EXPOSING:
                 patches.wrap(table.UNREAD_MEMORY, torch.Tensor, name, self._exposing)
 
@@ -220,8 +220,7 @@ class UnreadTensors:
             if self._mode in modes:  # else the program has switched all modes off for a moment
                 self._mode = None
                 patches.remove(table.UNREAD_MEMORY)
-                if sys.getprofile() == self._on_profile:
-                    sys.setprofile(None)
+                profile_hook.remove(self._on_profile)
 
     def keep_only(self, tensors: Iterator[torch.Tensor]) -> None:
         """Read all but the memory of these tensors. They are taken only while some memory is left."""

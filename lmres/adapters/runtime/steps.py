@@ -1,23 +1,26 @@
 """Count completed optimizer steps, without changes to the program.
 
-A global post-step hook is registered in ``torch.optim``. A program may have several optimizers (GANs, one per
+The ``step`` of each optimizer is wrapped. A program may have several optimizers (GANs, one per
 parameter, a second phase). **A new step begins when an optimizer steps that has already stepped in the current one**
 (``Rounds``). The time of the last step is that of the last optimizer. A step that a gradient scaler skips is not
-counted. A compiled ``step`` is counted, because the hook runs outside the graph.
+counted. For a step inside a compiled graph, see ``compiled_steps``.
 """
 
+import inspect
 import os
 import sys
 import time
+import weakref
 from collections.abc import Callable
 from typing import Any
 
 import torch.cuda.graphs
-from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
+from torch.compiler import is_compiling
+from torch.optim.optimizer import Optimizer
 
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.imports import take_out
-from lmres.adapters.runtime import graphs
+from lmres.adapters.runtime import compiled_steps, graphs
 from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.runtime.reporter import report_modules
 from lmres.link.files import checksum, written_files
@@ -29,16 +32,25 @@ MAX_KEPT_OPEN = 2000
 _LEAST_PAUSE_S = 0.2
 _PAUSE_FACTOR = 5000
 """The pause between two looks at the open files, as a multiple of the time that a look takes."""
+_layers: weakref.WeakSet[Callable[..., object]] = weakref.WeakSet()
+"""The wrappers that ``around_steps`` has made."""
 
 
 def around_steps(make: Callable[[Any], Any]) -> None:
     """Put ``make(step)`` in the place of each optimizer's ``step``, inside the hooks that torch adds to it."""
     hooked = Optimizer.profile_hook_step
-    with_ours = patches.layer(hooked, lambda step: hooked(patches.layer(step, make(step))))
+
+    def wrap(step: Callable[..., object]) -> object:
+        layer = patches.layer(step, make(step))
+        _layers.add(layer)
+        return hooked(layer)
+
+    with_ours = patches.layer(hooked, wrap)
     patches.put(table.OPTIMIZERS, Optimizer, "profile_hook_step", staticmethod(with_ours))
     for kind in subclasses(Optimizer):  # an import for a warm start may have used one already
         if getattr(vars(kind).get("step"), "hooked", False):
-            step = with_ours(vars(kind)["step"].__wrapped__)
+            plain = inspect.unwrap(vars(kind)["step"].__wrapped__, stop=lambda each: each not in _layers)
+            step = with_ours(plain)
             step.hooked = True
             patches.put(table.INHERITED_STEPS, kind, "step", step)
 
@@ -82,7 +94,8 @@ class StepCounter:
 
     def install(self) -> None:
         """Start counting."""
-        register_optimizer_step_post_hook(self.hook())
+        around_steps(self._counting)
+        compiled_steps.listeners.append(self.stepped)
         torch.cuda._lazy_call(lambda: graphs.install(torch.cuda.graphs))
 
     def follow(self, step: int) -> None:
@@ -102,21 +115,27 @@ class StepCounter:
         self._rise(step, moment)
         COUNTERS.pack_into(self._session.page, COUNTERS_AT, step, moment)
 
-    def hook(self) -> Callable[[object, object, object], None]:
-        pack, at, now_ns = COUNTERS.pack_into, COUNTERS_AT, time.monotonic_ns
-        session = self._session
+    def stepped(self, optimizer: object) -> None:
+        """Record that an optimizer has completed a step."""
+        if graphs.with_replays(lambda: self.stepped(optimizer)) or self._is_led:
+            return
+        moment = time.monotonic_ns()
+        if self._rounds.add(id(optimizer)):
+            self._rise(self._rounds.count, moment)
+        COUNTERS.pack_into(self._session.page, COUNTERS_AT, self._step, moment)
 
-        def count_step(optimizer: object, args: object, kwargs: object) -> None:
-            if graphs.with_replays(lambda: count_step(optimizer, args, kwargs)) or self._is_led:
-                return
-            moment = now_ns()
-            if self._rounds.add(id(optimizer)):
-                self._rise(self._rounds.count, moment)
-            pack(session.page, at, self._step, moment)
+    def _counting(self, original: Callable[..., object]) -> Callable[..., object]:
+        """Wrap a ``step``. A global post-step hook would be traced with a compiled step, and add graph breaks."""
 
-        # This is what ``torch.compiler.disable`` sets, without its import. A compiled step must not trace the hook.
-        count_step._torchdynamo_disable = True  # type: ignore[attr-defined]
-        return count_step
+        def step(optimizer: Optimizer, /, *args: object, **kwargs: object) -> object:
+            result = original(optimizer, *args, **kwargs)
+            if is_compiling():
+                compiled_steps.note(optimizer)
+            else:
+                self.stepped(optimizer)
+            return result
+
+        return step
 
     def _rise(self, step: int, moment: int) -> None:
         self._step = step
@@ -141,3 +160,6 @@ class StepCounter:
         self._next_look_s = began_s + max(_LEAST_PAUSE_S, _PAUSE_FACTOR * (time.thread_time() - work_s))
         if found != self._kept_open and self._session.send(found):
             self._kept_open = found
+
+
+patches.untraced(StepCounter.stepped.__code__, all_below=True)

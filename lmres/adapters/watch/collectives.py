@@ -47,7 +47,8 @@ class Collectives:
         self._partners = Partners(page)
 
     def install(self) -> None:
-        for function in (DeviceTimeline.open, DeviceTimeline.close, DeviceTimeline.launch, self._await_backward):
+        timeline = (DeviceTimeline.open, DeviceTimeline.close, DeviceTimeline.launch)
+        for function in (*timeline, self._await_backward, self._note):
             untraced(function.__code__, all_below=True)
         for wrapper in (DeviceTimeline.waiting, self._launch):
             untraced(wrapper.__code__)

@@ -18,7 +18,7 @@ import lmres
 from lmres.adapters.enabled import files
 from lmres.adapters.enabled.files import RETENTION, RUN, complete, interval
 from lmres.adapters.enabled.session import watch_round
-from lmres.adapters.interpose.tracing import Tracing
+from lmres.adapters.interpose.tracing import Tracing, gettrace
 from lmres.errors import ConfigError
 from lmres.gemini.files import write
 from lmres.gemini.files.layout import run_folder
@@ -167,13 +167,13 @@ def test_a_step_that_the_scaler_skips_is_counted(tmp_path: Path) -> None:
 
 def test_a_forked_child_is_not_traced(tmp_path: Path) -> None:
     """A data loader may start its processes before the round ends. Tracing would slow them down until they end."""
-    program, tracer = Program(tmp_path), sys.gettrace()
+    program, tracer = Program(tmp_path), gettrace()
     for _ in range(1):
         program.optimizer.step()
-        assert sys.gettrace() is not tracer
+        assert gettrace() is not tracer
         child = os.fork()
         if child == 0:
-            os._exit(sys.gettrace() is not tracer)
+            os._exit(gettrace() is not tracer)
         assert os.waitpid(child, 0)[1] == 0
 
 

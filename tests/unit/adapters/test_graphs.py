@@ -41,16 +41,15 @@ def graph(monkeypatch: pytest.MonkeyPatch) -> Iterator[Graph]:
 def test_replays_count_as_steps(graph: Graph) -> None:
     page, first = bytearray(PAGE_BYTES), object()
     counter = StepCounter(SimpleNamespace(page=page, attached=False), lambda: None)  # type: ignore[arg-type]
-    hook = counter.hook()
 
     def steps() -> int:
         return int(COUNTERS.unpack_from(page, COUNTERS_AT)[0])
 
     for _ in range(3):
-        hook(first, (), {})
+        counter.stepped(first)
     graphs.before.append(lambda: graph.done.append("ours is over"))
     graph.capture_begin()
-    hook(first, (), {})
+    counter.stepped(first)
     graph.capture_end()
     assert steps() == 3
     for _ in range(4):
