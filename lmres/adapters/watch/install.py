@@ -111,8 +111,7 @@ def _wrap_phases(watch: WorkerWatch) -> None:
 
         return wrap
 
-    # The modules inside a forward are no phases of their own.
-    patches.wrap(table.FORWARDS, torch.nn.Module, "__call__", phase(FORWARD, BACKWARD))
+    patches.wrap(table.FORWARDS, torch.nn.Module, "__call__", partial(_forwarding, watch))
     patches.wrap(table.BACKWARDS, torch.autograd, "_engine_run_backward", phase(BACKWARD))
     around_steps(phase(OPTIMIZER))
     # Some programs call nothing else.
@@ -129,6 +128,23 @@ def _wrap_phases(watch: WorkerWatch) -> None:
         patches.wrap(table.END_OF_GROUPS, dist, "destroy_process_group", phase(COLLECTIVE), dist.distributed_c10d)
         patches.wrap(table.WAITS, dist, "_broadcast_coalesced", phase(COLLECTIVE))
         patches.wrap(table.WAITS, dist.Work, "wait", partial(_wait, watch))
+
+
+def _forwarding(watch: WorkerWatch, original: Callable[..., object]) -> Callable[..., object]:
+    """Wrap ``Module.__call__``. The modules inside a forward or a backward are no phases of their own.
+
+    With stacks, ``torch.profiler`` takes the variable ``self`` of each frame with this code for a module, without a
+    check. So no other wrapper may share the code.
+    """
+    codes = watch.codes
+    main = watch.main
+
+    def call(self: torch.nn.Module, *args: object, **kwargs: object) -> object:
+        if is_compiling() or not watch.on or codes[-1] in (FORWARD, BACKWARD) or get_ident() != main:
+            return original(self, *args, **kwargs)
+        return watch.within(FORWARD, original, (self, *args), kwargs)
+
+    return call
 
 
 def _loading(watch: WorkerWatch, original: Callable[..., object]) -> Callable[..., object]:
