@@ -103,6 +103,10 @@ def test_a_compiled_step(program: Start) -> None:
     assert {note[1] for note in recorded.noted("captured")} >= {3, 4}
 
 
+def test_a_step_inside_a_compiled_graph(program: Start) -> None:
+    program("skipped.py", "in_graph").is_exact(4)
+
+
 def test_nothing_is_computed_for_earlier_steps(nursery: Nursery, tmp_path: Path) -> None:
     ledger = tmp_path / "operators"
     Trial(nursery, tmp_path, "counts_work.py", env={"LEDGER": str(ledger)}).is_exact(40)

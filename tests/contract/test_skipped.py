@@ -6,7 +6,7 @@ from tests.contract.resume_kit import Start
 
 
 @pytest.mark.parametrize(
-    "kind", ["accumulated", "closure", "together", "in_turn", "in_backward", "compiled", "by_hand"]
+    "kind", ["accumulated", "closure", "together", "in_turn", "in_backward", "compiled", "in_graph", "by_hand"]
 )
 def test_the_steps_are_left_out(program: Start, kind: str) -> None:
     trial = program("skipped.py", kind)

@@ -11,6 +11,7 @@ import inspect
 import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from typing import Any, TypeVar
 
 import torch
@@ -103,15 +104,16 @@ def _tensors(output: object) -> Iterator[torch.Tensor]:
             yield from (value for value in getattr(leaf, "__dict__", {}).values() if torch.is_tensor(value))
 
 
+@dataclass(slots=True)
 class _InnerStep:
     """Holds the last optimizer that has stepped inside a call of torch, such as a backward with hooks.
     ``has_outer``: the step of another optimizer runs, and is not left out."""
 
     optimizer: Any = None
-    has_outer = False
-    is_compiled = False
+    has_outer: bool = False
+    is_compiled: bool = False
     """A step has run inside a compiled graph. No code of ours runs before such a step, so each backward prepares it."""
-    skips_compiled = False
+    skips_compiled: bool = False
     """The next such step is left out. Dynamo guards on this, and compiles again when it changes."""
 
 
@@ -136,6 +138,10 @@ def patch_steps(engine: ProgramEngine) -> None:
                 if "step" in vars(kind) and not hasattr(vars(kind)["step"], "hooked"):
                     patches.wrap(table.INHERITED_STEPS, kind, "step", counted)
 
+    def before_first_in_graph() -> None:
+        if engine.outside() and not inner.is_compiled:
+            engine.before_step()
+
     def stepped_in_graph(optimizer: Optimizer) -> None:
         if engine.outside():
             inner.is_compiled = True
@@ -146,6 +152,7 @@ def patch_steps(engine: ProgramEngine) -> None:
     bases: set[type] = {torch.optim.Optimizer}
     counted = functools.partial(_step, engine, inner)
     around_steps(counted)
+    compiled_steps.preparers.append(before_first_in_graph)
     compiled_steps.listeners.append(stepped_in_graph)
     _count_backwards(engine, inner)
     _after_init(table.OPTIMIZERS, torch.optim.Optimizer, optimizer_built)
@@ -195,11 +202,12 @@ def _count_backwards(engine: ProgramEngine, inner: _InnerStep) -> None:
         if stepped is not None or not (engine.objects.optimizers or args[_CREATES_GRAPH]):
             engine.before_step()
             engine.attempted(stepped)
-        elif inner.is_compiled:
-            engine.before_step()
-            inner.skips_compiled = engine.is_skipped(None)
-        elif engine.checkpointer is not None:
+            return result
+        inner.skips_compiled = engine.is_skipped(None)
+        if engine.checkpointer is not None:
             engine.checkpointer.at_work()
+        if inner.is_compiled:
+            engine.before_step()
         return result
 
 
@@ -213,15 +221,25 @@ def _is_own(function: object) -> bool:
     return code is not None and is_program(code.co_filename)
 
 
+def _breaks_graph(step: Callable[..., object]) -> bool:
+    """Return whether this ``step`` has the decorator with which the optimizers of torch break a compiled graph."""
+
+    def is_decorator(function: object) -> bool:
+        return "graph_break" in getattr(getattr(function, "__code__", None), "co_names", ())
+
+    return is_decorator(inspect.unwrap(step, stop=is_decorator))
+
+
 def _step(engine: ProgramEngine, inner: _InnerStep, original: Callable[..., Any]) -> Callable[..., object]:
     main, own = threading.get_ident(), inspect.unwrap(original, stop=_is_own)
     calls_another = _is_own(own) and any("step" in each.co_names for each in (own.__code__, *inner_code(own.__code__)))
     # The forwards in such a step are the program's, and so are those in its wrapper around a step of torch.
     is_outer = calls_another or (_is_own(own) and own.__code__.co_name != "step")
+    is_traced_whole = not _breaks_graph(original)
 
     def step(self: Optimizer, *args: Any, **kwargs: Any) -> object:
         if is_compiling():
-            result = None if inner.skips_compiled else original(self, *args, **kwargs)
+            result = None if is_traced_whole and inner.skips_compiled else original(self, *args, **kwargs)
             compiled_steps.note(self)
             return result
         if engine.inside or threading.get_ident() != main:

@@ -35,7 +35,7 @@ def _cudnn() -> str:
 def _processor() -> str:
     """Return vendor, family, model and name from ``/proc/cpuinfo``."""
     try:
-        with open("/proc/cpuinfo", encoding="ascii", errors="replace") as lines:
+        with open("/proc/cpuinfo", encoding="utf-8", errors="replace") as lines:
             first = [line.partition(":") for line in takewhile(str.strip, lines)]
     except OSError:
         return "unknown"

@@ -21,6 +21,7 @@ import torch.distributed as dist
 from torch.nn import Module
 from torch.utils import _pytree as pytree
 
+from lmres.adapters.interpose.patches import untraced
 from lmres.adapters.replay.stand_ins import PLAIN_VALUES, Arguments, StandIns, signature, trace_inputs, unwrapped
 from lmres.adapters.spi import copies
 from lmres.adapters.spi.forms import SHARDED, Like, is_flattened, is_sharded
@@ -324,3 +325,6 @@ def _wrapped(module: Module) -> str:
     if any(isinstance(value, _GROUPS) for value in own.values()):
         return "it holds a process group"
     return SHARDED if is_flattened(module) else ""
+
+
+untraced(Parts.record.__code__, all_below=True)

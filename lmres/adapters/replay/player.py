@@ -24,11 +24,11 @@ import torch
 import xxhash
 from torch.nn import Module
 from torch.utils import _pytree as pytree
-from torch.utils.hooks import RemovableHandle
 
 from lmres.adapters.capture.arriving import LateDigest
 from lmres.adapters.capture.rng import kept_rng
 from lmres.adapters.replay import kernels, machine
+from lmres.adapters.replay.input_hooks import InputHooks
 from lmres.adapters.replay.kernels import MemoryLimit, NoRoom, Room
 from lmres.adapters.replay.parts import Leaf, Parts, ReplayPart, device_of, embedding_size
 from lmres.adapters.replay.stand_ins import Arguments
@@ -91,7 +91,7 @@ class Player:
         self._parts = Parts()
         self._turn: list[ReplayPart] = []
         self._learning = range(0)
-        self._hooks: list[RemovableHandle] = []
+        self._hooks = InputHooks()
         self._queued: deque[_Queued] = deque()
         self._room = Room()
         self._device_s = 0.0
@@ -128,8 +128,6 @@ class Player:
 
     def end_looking(self) -> None:
         """Remove the hooks after the step whose inputs they recorded."""
-        for hook in self._hooks:
-            hook.remove()
         self._hooks.clear()
 
     def at_boundary(self, step: int, roots: list[Module], arguments: Arguments) -> None:
@@ -174,7 +172,8 @@ class Player:
         for part in parts:
             if not part.problem and not part.is_compiled:
                 modules = [part.module] if part.has_form else part.modules  # any twin may get the largest inputs
-                self._hooks += [_record_next(self._parts, part, module) for module in modules]
+                for module in modules:
+                    self._hooks.add(module, functools.partial(self._parts.record, part))
 
     def _play(self, step: int, index: int, roots: list[Module], doubted: _Queued | None = None) -> None:
         """Compute a part, and report or queue the result. If it fails, it is no longer covered."""
@@ -341,20 +340,6 @@ def _results(part: ReplayPart, module: Module, leaves: list[Leaf], step: int) ->
             return outputs
         weights = [generated.floats(each, each.device) for each in differentiable]
         return [*outputs, *torch.autograd.grad(differentiable, wanted, weights, allow_unused=True)]
-
-
-def _record_next(parts: Parts, part: ReplayPart, module: Module) -> RemovableHandle:
-    """Record the arguments of the module's next call. Return the handle of the hook that does it."""
-
-    def record(module: Module, args: object, kwargs: object) -> None:
-        if torch.compiler.is_compiling():  # a compiled function of the program calls the module
-            return
-        with contextlib.suppress(Exception):
-            handle.remove()
-            parts.record(part, args, kwargs)
-
-    handle = module.register_forward_pre_hook(record, with_kwargs=True)
-    return handle
 
 
 class _Generated:

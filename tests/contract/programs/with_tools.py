@@ -8,8 +8,11 @@ import io
 import os
 import pdb
 import pstats
+import re
 import socket
 import sys
+import tempfile
+from pathlib import Path
 
 import torch
 
@@ -63,7 +66,9 @@ def finish():
         return {name for file, _, name in pstats.Stats(seen.tool).stats if file == __file__}
     if TOOL == "torch.profiler":
         seen.tool.stop()
-        return {each.name.rpartition(" ")[2] for each in seen.tool.events() if "with_tools.py" in each.name}
+        trace = Path(tempfile.mkdtemp(dir=".."), "trace.json")
+        seen.tool.export_chrome_trace(str(trace))  # ``events`` may fail on the names of modules imported meanwhile
+        return set(re.findall(r"with_tools.py\(\d+\): (\w+)", trace.read_text(errors="replace")))
     return set()
 
 

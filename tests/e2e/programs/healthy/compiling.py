@@ -124,7 +124,7 @@ def main():
             loss = step(torch.randn(4, 8))
         report[case] = {
             "loss": loss.item(),
-            "counters": {kind: dict(utils.counters[kind]) for kind in ("stats", "frames", "graph_break")},
+            "counters": {kind: dict(utils.counters[kind]) for kind in ("stats", "graph_break")},
             "recompiles": sorted((code.co_name, len(reasons)) for code, reasons in utils.guard_failures.items()),
             "compiled": sorted(f"{each.co_filename}:{each.co_name}" for each in utils.orig_code_map.values.values()),
         }

@@ -1,0 +1,64 @@
+"""Forward hooks that record the inputs of modules for one step, and that ``torch.compile`` never sees.
+
+A function that the program has compiled may call the modules. Dynamo would guard on a hook that it finds there, and
+compile again when the hook is gone. So the hooks are taken off while it compiles. It does not guard on absent hooks.
+"""
+
+import contextlib
+import sys
+from collections.abc import Callable
+
+import torch
+from torch.nn import Module
+from torch.utils.hooks import RemovableHandle
+
+Record = Callable[[object, object], None]
+"""Gets the positional and the named arguments of a call."""
+
+
+class InputHooks:
+    """Records the next call of some modules. It is true from the first ``add`` until ``clear``."""
+
+    def __init__(self) -> None:
+        self._waiting: dict[int, tuple[Module, Record]] = {}
+        self._handles: dict[int, RemovableHandle] = {}
+        self._added = 0
+        self._callbacks = contextlib.ExitStack()
+
+    def __bool__(self) -> bool:
+        return self._added > 0
+
+    def add(self, module: Module, record: Record) -> None:
+        if not self._added and (compiler := sys.modules.get("torch._dynamo.callback")) is not None:
+            handler = compiler.callback_handler
+            self._callbacks.callback(handler.remove_start_callback, handler.register_start_callback(self._take_off))
+            self._callbacks.callback(handler.remove_end_callback, handler.register_end_callback(self._put_back))
+        self._added += 1
+        self._waiting[self._added] = (module, record)
+        self._put_on(self._added)
+
+    def clear(self) -> None:
+        self._take_off()
+        self._waiting.clear()
+        self._added = 0
+        with contextlib.suppress(ValueError):  # the program has reset the compiler, which removes all callbacks
+            self._callbacks.close()
+
+    def _put_on(self, key: int) -> None:
+        def hook(module: Module, args: object, kwargs: object) -> None:
+            if torch.compiler.is_compiling():  # a tracer without callbacks, such as torch.export
+                return
+            with contextlib.suppress(Exception):  # the module then counts as not called
+                self._handles.pop(key).remove()
+                self._waiting.pop(key)[1](args, kwargs)
+
+        self._handles[key] = self._waiting[key][0].register_forward_pre_hook(hook, with_kwargs=True)
+
+    def _take_off(self, compilation: object = None) -> None:
+        while self._handles:
+            self._handles.popitem()[1].remove()
+
+    def _put_back(self, compilation: object) -> None:
+        for key in self._waiting:
+            if key not in self._handles:
+                self._put_on(key)
