@@ -33,7 +33,7 @@ def under_lmres(folder: Path, mode: str, program: str, *arguments: str) -> dict[
         agents = run.form("a", "b")
         assert [agent.wait_exit(BOUND_S) for agent in agents] == [0, 0], agents[0].log
         assert not [each for each in run.all_events("protection_off") if "checkpoint" in each["parts"]], agents[0].log
-        assert run.all_events("checkpoint_captured"), agents[0].log
+        assert max(each["step"] for each in run.all_events("checkpoint_captured")) >= 6, agents[0].log
     return json.loads(report.read_text())
 
 

@@ -25,8 +25,16 @@ def hide_package() -> None:
 
 
 def _add_rule(rules: ModuleType) -> None:
-    if patches.is_installed(table.COMPILER):
-        return
+    inlined = getattr(rules, "BUILTIN_INLINE_WHEN_CALLED", None)
+    if inlined is not None:
+        inlined.add(_PACKAGE)
+        rules.add("lmres")
+    elif not patches.is_installed(table.COMPILER):
+        _replace_check(rules)
+
+
+def _replace_check(rules: ModuleType) -> None:
+    """Apply the rule in a version of torch that has no list of skipped packages which it looks through."""
     original: Callable[..., object] = rules.check_file
     result: Any = rules.SkipResult
 

@@ -112,9 +112,9 @@ IMPORTS = Patch(
 )
 COMPILER = Patch(
     "torch._dynamo.trace_rules.check_file",
-    when=IMPORTED,
+    when=f"{IMPORTED}, in older versions of torch",
     purpose="keep `torch.compile` from compiling functions of `lmres`",
-    reason="a package on its list of skipped files causes a graph break where traced code calls it",
+    reason="there, a package on the list of skipped files causes a graph break where traced code calls it",
 )
 SKIPPED_STEPS = Patch(
     "torch.amp.grad_scaler.GradScaler.step",

@@ -20,12 +20,11 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from torch.utils import _pytree as pytree
 
-from lmres.adapters.interpose import patches, table
+from lmres.adapters.interpose import compiled_steps, patches, table
 from lmres.adapters.interpose.imports import when_imported
 from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.program.registry import WeakRegistry
 from lmres.adapters.program.tuning import settings_of
-from lmres.adapters.runtime import compiled_steps
 from lmres.adapters.runtime.steps import around_steps
 from lmres.adapters.spi.framework import shield
 from lmres.adapters.spi.outside import inner_code

@@ -18,9 +18,9 @@ import torch.cuda.graphs
 from torch.compiler import is_compiling
 from torch.optim.optimizer import Optimizer
 
-from lmres.adapters.interpose import patches, table
+from lmres.adapters.interpose import compiled_steps, patches, table
 from lmres.adapters.interpose.imports import take_out
-from lmres.adapters.runtime import compiled_steps, graphs
+from lmres.adapters.runtime import graphs
 from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.runtime.reporter import report_modules
 from lmres.link.files import checksum, written_files

@@ -21,7 +21,9 @@ from lmres.adapters.program.source import SourceLoop
 from lmres.adapters.resume.seeker import Seeker
 from tests.messages import mentions
 
-NO_SANDBOX: Any = SimpleNamespace(WATCHED=(), excuses=0, guards=lambda _: False, guard_call=id, after_refusals=id)
+NO_SANDBOX: Any = SimpleNamespace(
+    WATCHED=(), excuses=0, guards=lambda _: False, guard_call=id, after_refusals=id, before_new_tracers=id
+)
 
 
 class Done(BaseException):
