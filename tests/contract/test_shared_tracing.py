@@ -14,7 +14,8 @@ from tests.repository import ROOT
 
 COMMANDS = "p step\nnext\nnext\nnext\np step\ncontinue\n"
 VERSIONS = Path(os.environ.get("PYENV_ROOT", Path.home() / ".pyenv"), "versions")
-PYTHONS = [sys.executable, *map(str, sorted(VERSIONS.glob("3.1[0-4].*/bin/python")))]
+OTHER_MINORS = sorted(set(range(10, 15)) - {sys.version_info.minor})
+PYTHONS = [sys.executable, *(str(each) for minor in OTHER_MINORS for each in VERSIONS.glob(f"3.{minor}.*/bin/python"))]
 
 
 def run(python: str, *arguments: str) -> subprocess.CompletedProcess[str]:
