@@ -10,7 +10,8 @@ import functools
 import inspect
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from typing import Any, TypeVar
 
 import torch
@@ -19,7 +20,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from torch.utils import _pytree as pytree
 
-from lmres.adapters.interpose import patches, table
+from lmres.adapters.interpose import compiled_steps, patches, table
 from lmres.adapters.interpose.imports import when_imported
 from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.program.registry import WeakRegistry
@@ -43,16 +44,18 @@ class ForwardPatch:
         main = threading.get_ident()
         self._engine = engine
         self._within = False
+        patch = self
 
+        # With stacks, torch.profiler takes the variable ``self`` of this function for the module, without a check.
         @patches.replacing(table.FORWARDS, torch.nn.Module, "__call__")
-        def __call__(module: torch.nn.Module, *args: object, **kwargs: object) -> object:
+        def __call__(self: torch.nn.Module, *args: object, **kwargs: object) -> object:
             if is_compiling() or engine.inside or threading.get_ident() != main or transformed() is not None:
-                return original(module, *args, **kwargs)
+                return original(self, *args, **kwargs)
             if traced() is None:
-                self.begin(module, args, kwargs)
+                patch.begin(self, args, kwargs)
             with engine.ours:
-                result = original(module, *args, **kwargs)
-            self.end(module, result)
+                result = original(self, *args, **kwargs)
+            patch.end(self, result)
             return result
 
     def begin(self, module: torch.nn.Module, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
@@ -100,12 +103,17 @@ def _tensors(output: object) -> Iterator[torch.Tensor]:
             yield from (value for value in getattr(leaf, "__dict__", {}).values() if torch.is_tensor(value))
 
 
+@dataclass(slots=True)
 class _InnerStep:
     """Holds the last optimizer that has stepped inside a call of torch, such as a backward with hooks.
     ``has_outer``: the step of another optimizer runs, and is not left out."""
 
     optimizer: Any = None
-    has_outer = False
+    has_outer: bool = False
+    is_compiled: bool = False
+    """A step has run inside a compiled graph. No code of ours runs before such a step, so each backward prepares it."""
+    skips_compiled: bool = False
+    """The next such step is left out. Dynamo guards on this, and compiles again when it changes."""
 
 
 def patch_steps(engine: ProgramEngine) -> None:
@@ -129,9 +137,22 @@ def patch_steps(engine: ProgramEngine) -> None:
                 if "step" in vars(kind) and not hasattr(vars(kind)["step"], "hooked"):
                     patches.wrap(table.INHERITED_STEPS, kind, "step", counted)
 
+    def before_first_in_graph() -> None:
+        if engine.outside() and not inner.is_compiled:
+            engine.before_step()
+
+    def stepped_in_graph(optimizer: Optimizer) -> None:
+        if engine.outside():
+            inner.is_compiled = True
+            engine.attempted(optimizer)
+        else:
+            inner.optimizer = optimizer
+
     bases: set[type] = {torch.optim.Optimizer}
     counted = functools.partial(_step, engine, inner)
     around_steps(counted)
+    compiled_steps.preparers.append(before_first_in_graph)
+    compiled_steps.listeners.append(stepped_in_graph)
     _count_backwards(engine, inner)
     _after_init(table.OPTIMIZERS, torch.optim.Optimizer, optimizer_built)
     # Later ones are captured like any object of the program.
@@ -170,8 +191,7 @@ def _count_backwards(engine: ProgramEngine, inner: _InnerStep) -> None:
         site = id(caller.f_code), caller.f_lasti
         if site in stepping:
             engine.before_step()
-        if engine.checkpointer is not None:
-            engine.checkpointer.at_backward(args[0], is_of_loss=bool(kwargs.get("accumulate_grad")))
+        _begin_backward(engine, args[0], is_of_loss=bool(kwargs.get("accumulate_grad")))
         inner.optimizer = None
         with engine.ours:
             result = original(*args, **kwargs)
@@ -181,9 +201,18 @@ def _count_backwards(engine: ProgramEngine, inner: _InnerStep) -> None:
         if stepped is not None or not (engine.objects.optimizers or args[_CREATES_GRAPH]):
             engine.before_step()
             engine.attempted(stepped)
-        elif engine.checkpointer is not None:
+            return result
+        inner.skips_compiled = engine.is_skipped(None)
+        if engine.checkpointer is not None:
             engine.checkpointer.at_work()
+        if inner.is_compiled:
+            engine.before_step()
         return result
+
+
+def _begin_backward(engine: ProgramEngine, tensors: Sequence[torch.Tensor], *, is_of_loss: bool) -> None:
+    if engine.checkpointer is not None:
+        engine.checkpointer.at_backward(tensors, is_of_loss=is_of_loss)
 
 
 def _is_own(function: object) -> bool:
@@ -191,15 +220,27 @@ def _is_own(function: object) -> bool:
     return code is not None and is_program(code.co_filename)
 
 
+def _breaks_graph(step: Callable[..., object]) -> bool:
+    """Return whether this ``step`` has the decorator with which the optimizers of torch break a compiled graph."""
+
+    def is_decorator(function: object) -> bool:
+        return "graph_break" in getattr(getattr(function, "__code__", None), "co_names", ())
+
+    return is_decorator(inspect.unwrap(step, stop=is_decorator))
+
+
 def _step(engine: ProgramEngine, inner: _InnerStep, original: Callable[..., Any]) -> Callable[..., object]:
     main, own = threading.get_ident(), inspect.unwrap(original, stop=_is_own)
     calls_another = _is_own(own) and any("step" in each.co_names for each in (own.__code__, *inner_code(own.__code__)))
     # The forwards in such a step are the program's, and so are those in its wrapper around a step of torch.
     is_outer = calls_another or (_is_own(own) and own.__code__.co_name != "step")
+    is_traced_whole = not _breaks_graph(original)
 
     def step(self: Optimizer, *args: Any, **kwargs: Any) -> object:
         if is_compiling():
-            return original(self, *args, **kwargs)
+            result = None if is_traced_whole and inner.skips_compiled else original(self, *args, **kwargs)
+            compiled_steps.note(self)
+            return result
         if engine.inside or threading.get_ident() != main:
             inner.optimizer = self
             return None if not inner.has_outer and engine.is_skipped(None) else original(self, *args, **kwargs)
@@ -254,3 +295,8 @@ def _scaled_step(engine: ProgramEngine, original: Callable[..., object]) -> Call
         return result
 
     return step
+
+
+# These call no code of the program, so the compiler need not look at the functions of torch that they call.
+for _ours in (ForwardPatch.begin, ForwardPatch.end, _begin_backward):
+    patches.untraced(_ours.__code__, all_below=True)
