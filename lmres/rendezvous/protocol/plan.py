@@ -103,19 +103,27 @@ class ActiveNode:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Quarantined:
-    """A node that may not be used until it is readmitted. ``generation``: that of the plan that quarantined it."""
+    """A node that is out of use until it is readmitted. ``generation``: that of the plan that quarantined it.
+
+    ``is_reserve``: nothing but crashes and hangs speak against the node, so it still takes a slot that would stay empty.
+    """
 
     node_id: str
     generation: int
     reason: str
+    is_reserve: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Strike:
-    """A process fault that counts against a node. ``at_run_ms``: the run's time in generations until then."""
+    """A process fault that counts against a node. ``at_run_ms``: the run's time in generations until then.
+
+    ``is_hardware``: the fault is evidence of bad hardware, such as an uncorrectable ECC error.
+    """
 
     node_id: str
     at_run_ms: int
+    is_hardware: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
