@@ -12,6 +12,8 @@ def _raises_thrice(story: Story, node: str, *exception: str, step: int, **observ
     for _ in range(2):
         story.forms().raises(node, *exception, step=step).commits(**observed)
 
+ECC_ERROR = "CUDA error: uncorrectable ECC error encountered"
+
 
 def test_start(golden: Golden) -> None:
     story = golden(Story(min_nodes=3))
@@ -208,14 +210,14 @@ def test_restarted_agent_takes_its_slot_back(golden: Golden) -> None:
 
 def test_quarantined_until_readmitted(golden: Golden) -> None:
     story = golden(started(standbys="c", node_strikes=1))
-    story.exits("b", -9, step=7).commits()
+    story.raises("b", "RuntimeError", ECC_ERROR, step=7).commits()
     story.forms().goes("a").waits()
     story.operator("readmit", "b").commits()
 
 
 def test_quarantined_node_comes_back_new_and_stays_aside(golden: Golden) -> None:
     story = golden(started(standbys="c", node_strikes=1))
-    story.exits("b", -9, step=7).commits()
+    story.raises("b", "RuntimeError", ECC_ERROR, step=7).commits()
     story.forms().goes("b").joins("b").goes("a").waits()
 
 

@@ -12,6 +12,7 @@ from lmres.gemini.protocol.inventory import Key
 from lmres.rendezvous.protocol import records
 from lmres.rendezvous.protocol.codec import TYPE_KEY, decode, tag_of
 from lmres.rendezvous.protocol.plan import ActiveNode, Plan
+from lmres.rendezvous.protocol.planner import vacancies
 from lmres.rendezvous.protocol.planner.resume import valid_holdings
 from lmres.rendezvous.protocol.records import (
     Gone,
@@ -41,6 +42,7 @@ class Read:
 
     - ``hang_reports``: the newest of each node whose incarnation is active.
     - ``unfit``, ``leaving``: incarnations. ``standbys``: node ids of those that could be used.
+    - ``reserves``: node ids of the quarantined nodes that could take an empty slot.
     - ``members``: those that had not gone. ``told``: node ids of those that had reported what they hold.
     - ``silent``: node ids without a heartbeat for two intervals. The agent counts from the moment at which it asked, so
       a slow request adds to the time.
@@ -53,6 +55,7 @@ class Read:
     unfit: frozenset[str]
     leaving: frozenset[str]
     standbys: frozenset[str]
+    reserves: frozenset[str]
     paused: dict[str, records.Paused]
     formed: bool
     members: tuple[Member, ...]
@@ -257,6 +260,7 @@ class Oracle:
             unfit=frozenset(h.incarnation for h in health if not h.fit),
             leaving=frozenset(n.incarnation for _, n in view.under(records.PreemptionNotice)),
             standbys=frozenset(m.node_id for m in view.standbys()),
+            reserves=frozenset(m.node_id for m in vacancies.reserves(view)),
             paused=view.by_node(Paused, generation),
             formed=view.formed(generation) is not None,
             members=members,

@@ -24,6 +24,8 @@ def sights(world: World) -> set[str]:
             found.add("late")
         if "drained by the operator" in plan.reason:
             found.add("drained")
+        if "was quarantined only for" in plan.reason:
+            found.add("reserve used")
         if plan.streak.count > 1:
             found.add("streak")
         if plan.action == "replace" and any("keeps slot" in part for part in plan.reason.split("; ")):
@@ -106,6 +108,7 @@ EXPECTED = {
     *(f"exit {c}" for c in (0, 1, 64, 69, 75, 76, -9)),
     "charged",
     "dismissed",
+    "reserve used",
     "quarantined",
     "attributed",
     "inconclusive",

@@ -351,7 +351,9 @@ class Agent:
 
     def _show(self, decisions: Decisions) -> None:
         """Note what a person must know first: that training has stopped, else that a group has trouble."""
-        alerts = [d for d in decisions.values() if isinstance(d, Wait) and (d.for_standby or d.for_state)]
+        waits = [d for d in decisions.values() if isinstance(d, Wait)]
+        alerts = [wait for wait in waits if wait.for_standby or wait.for_state]
+        alerts += [wait for wait in waits if wait.needs_operator]
         of_run, mine = decisions[None], decisions.get(self.group)
         has_news = isinstance(mine, Commit) or (isinstance(mine, Wait) and not mine.is_steady and mine.reason)
         match alerts[0] if alerts else mine if has_news and isinstance(of_run, Wait) else of_run:

@@ -321,6 +321,17 @@ class View:
                 return item.reason
         return None
 
+    def reserve_ids(self) -> tuple[str, ...]:
+        """Return the quarantined nodes that may still take an empty slot (``Quarantined.is_reserve``)."""
+        plan = self.newest_plan()
+        found = []
+        for item in plan.quarantined if plan is not None else ():
+            hold = self.hold(item.node_id)
+            is_overruled = hold is not None and (hold.kind == "drain" or hold.generation >= item.generation)
+            if item.is_reserve and not is_overruled:
+                found.append(item.node_id)
+        return tuple(found)
+
     def usable(self) -> list[Member]:
         """Return the live members that are neither quarantined nor drained, in order of registration."""
         return [m for m in self.live_members() if self.quarantine_reason(m.node_id) is None]

@@ -43,6 +43,8 @@ OVERDUE = (
     " was free for it. The copies are too slow, or the state outgrows its memory. Training goes on; 'lmres status'"
     " shows the lag, and this warning is not repeated"
 )
+IN_RESERVE = "this node is now out of use until a slot has no other node, or until 'lmres readmit %s': %s"
+OUT_OF_USE = "this node is now out of use until it is readmitted with 'lmres readmit %s': %s"
 _LOG_LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING}
 
 
@@ -174,7 +176,12 @@ class AgentReporter:
                 view, me = self._agent.view, self._agent.me
                 held = view.quarantine_reason(me.node_id)
                 self._events.emit("agent_parked", view.generation, address=me.address, reason=held or standing)
-                log.info("this node is now %s", f"out of use until it is readmitted: {held}" if held else "a standby")
+                if held is None:
+                    log.info("this node is now a standby")
+                elif me.node_id in view.reserve_ids():
+                    log.info(IN_RESERVE, me.node_id, held)
+                else:
+                    log.info(OUT_OF_USE, me.node_id, held)
         shown = f"{standing}: {outcome.waiting_for}"
         waited_ms = now_ms() - self._began_ms
         is_long = standing == "joining" and waited_ms > self._wait_ms and shown != self._told_wait and not outcome.alert

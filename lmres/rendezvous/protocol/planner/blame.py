@@ -220,7 +220,9 @@ def next_strikes(
     window_ms = int(policy.strikes_window_s * 1000)
     kept = [s for s in newest.strikes if run_ms - s.at_run_ms <= window_ms]
     if charged is not None and first is not None and _is_striking(first.cause, newest, streak):
-        kept.append(Strike(node_id=charged.node_id, at_run_ms=run_ms))
+        # A strike for bad numbers stays only if the same steps were finite when they were repeated.
+        is_hardware = device_source(first.cause) == "hardware" or first.cause.trouble is not None
+        kept.append(Strike(node_id=charged.node_id, at_run_ms=run_ms, is_hardware=is_hardware))
     return tuple(kept)
 
 

@@ -50,6 +50,7 @@ from lmres.system.words import counted
 _OFF = Checkpointing()
 SHORT_MS = 10_000
 """Where its steps are not known, a generation without a state counts as a loss if it ran at least this long."""
+STANDBY_WAIT = "waiting for a standby to join"
 _MAX_NAMED = 3
 
 
@@ -73,7 +74,8 @@ def decide(
     unclear = ", ".join(n.node_id for n in newest.active if n.node_id in observed.unreadable)
     if unclear:  # a live agent repairs its registration with its next heartbeat
         return Wait(reason=f"the registration of {unclear} can not be read; waiting to see whether it is alive")
-    spare, others_wait = len(vacancies.candidates(view)), policy.on_no_standby != "fail"
+    spare = vacancies.spare_count(view)
+    others_wait = policy.on_no_standby != "fail"
     shutdown = preemption.shutdown(view, newest, spare=spare, phase=observed.leaving, others_wait=others_wait)
     done = view.by_node(Done, newest.generation)
     if shutdown is not None:
@@ -560,7 +562,9 @@ def no_standby(newest: Plan, rules: RecoveryRules, case: Case, empty: Sequence[V
     elif rules.observed.wait_over:
         reason, code, settle = f"{what}; no standby came within join_timeout", ExitCode.INFRASTRUCTURE_LOST, "now"
     else:
-        return Wait(reason=f"{what}; waiting for a standby to join", for_standby=True, freeze=case.final)
+        advice = vacancies.readmit_advice(rules.view)
+        reason = f"{what}; {STANDBY_WAIT}{advice}"
+        return Wait(reason=reason, for_standby=True, needs_operator=bool(advice), freeze=case.final)
     if cause is not None and cause.exception is not None and code != ExitCode.TRAINING_FAILED:
         reason += f"; first cause: {cause.headline()}"  # torch prints no summary of it
     plan = planning.stop_plan(newest, rules.observed.generation_ms, reason, code, case)

@@ -63,6 +63,7 @@ class Wait:
     """Commit no plan yet.
 
     - ``for_standby``: training has stopped until a standby joins.
+    - ``needs_operator``: a slot is empty, and a person could fill it by readmitting a node.
     - ``for_state``: a node or the directory may have a state that is not known, and has not answered.
     - ``freeze``: a plan is coming, so vaults must report what they hold. ``unreported``: nodes that have not done so.
     - ``uninspected``: nodes that have not reported what their workers are doing.
@@ -77,6 +78,7 @@ class Wait:
 
     reason: str
     for_standby: bool = False
+    needs_operator: bool = False
     for_state: bool = False
     freeze: bool = False
     unreported: tuple[str, ...] = ()

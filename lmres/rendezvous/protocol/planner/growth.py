@@ -74,7 +74,7 @@ def due(
         return None
     slots = range(len(newest.active), len(newest.active) + lacking(view, newest))
     vacancies = [Vacancy(node=empty_slot(slot), reason="", hard=True) for slot in slots]
-    chosen = assign(view, newest, vacancies, silent, later).chosen
+    chosen = assign(view, newest, vacancies, silent, later.union(view.reserve_ids())).chosen
     nodes = tuple(active_node(slot, member) for slot, member in sorted(chosen.items()))
     return Growth(generation=newest.generation, number=declined(view, newest) + 1, nodes=nodes)
 

@@ -4,7 +4,7 @@ What a recovery is about was found by ``decide``; nothing is decided here but ho
 """
 
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Literal
 
@@ -26,7 +26,7 @@ from lmres.rendezvous.protocol.planner import network, numbers
 from lmres.rendezvous.protocol.planner.blame import FaultWitness
 from lmres.rendezvous.protocol.planner.fallback import is_refusal, is_unproved
 from lmres.rendezvous.protocol.planner.resume import Resume
-from lmres.rendezvous.protocol.planner.vacancies import SlotChanges, Vacancy, active_node, to_be_replaced
+from lmres.rendezvous.protocol.planner.vacancies import SlotChanges, Vacancy, active_node, readmit_advice, to_be_replaced
 from lmres.rendezvous.protocol.records import Member
 from lmres.rendezvous.protocol.view import View
 from lmres.scout.failures import traits_of
@@ -75,14 +75,19 @@ def recovery_plan(view: View, newest: Plan, case: Case, active: tuple[ActiveNode
     """Return the plan for these active nodes. The run continues without the slots that stay empty."""
     generation = newest.generation + 1
     emptied = (*slots.filled, *slots.empty, *slots.undone)
-    quarantined = [q for q in newest.quarantined if _still_held(view, q)]
+    accused = to_be_replaced(view, newest)
+    recalled = {member.node_id for member in slots.chosen.values()}.intersection(view.reserve_ids())
+    quarantined = [q for q in newest.quarantined if _still_held(view, q) and q.node_id not in recalled]
     quarantined += [
-        Quarantined(node_id=v.node.node_id, generation=generation, reason=v.reason) for v in emptied if v.quarantine
+        Quarantined(node_id=v.node.node_id, generation=generation, reason=v.reason, is_reserve=v.is_reserve)
+        for v in emptied
+        if v.quarantine
     ]
+    quarantined = [replace(q, is_reserve=False) if q.node_id in accused else q for q in quarantined]
     held = {q.node_id for q in quarantined} | {n.node_id for n in newest.active}
     quarantined += [  # accused after another node had taken its slot
         Quarantined(node_id=node_id, generation=generation, reason=f"{node_id} was at fault ({found.headline()})")
-        for node_id, found in sorted(to_be_replaced(view, newest).items())
+        for node_id, found in sorted(accused.items())
         if node_id not in held
     ]
     quarantined_ids = {q.node_id for q in quarantined}
@@ -100,7 +105,7 @@ def recovery_plan(view: View, newest: Plan, case: Case, active: tuple[ActiveNode
         active=active,
         standby=tuple(m.node_id for m in view.usable() if m.node_id not in busy),
         quarantined=tuple(quarantined),
-        reason=_reason(case, slots, newest.first_slot),
+        reason=_reason(view, case, slots, newest.first_slot),
         recovery_source={str(n.slot): "none" for n in active},
         verdict="attributed" if case.clear else "inconclusive",
         cause=cause or (wish.cause if wish else None),
@@ -123,17 +128,22 @@ def recovery_plan(view: View, newest: Plan, case: Case, active: tuple[ActiveNode
     )
 
 
-def _reason(case: Case, slots: SlotChanges, first_slot: int) -> str:
+def _reason(view: View, case: Case, slots: SlotChanges, first_slot: int) -> str:
     parts = [case.cause.headline()] if case.cause and case.cause.headline() not in case.fallback.reason else []
     parts += filter(None, [case.remark])
     for v in slots.filled:
         slot, heir = first_slot + v.node.slot, slots.chosen[v.node.slot].node_id
         move = f"slot {slot} goes from {v.node.node_id} to {heir}: {v.reason}"
         parts.append(move if v.node.node_id else f"{heir} takes slot {slot}, which was empty")
-    for v in slots.kept:
+        if heir in view.reserve_ids():
+            parts.append(f"{heir} was quarantined only for crashes or hangs, and there is no standby")
+    has_one_node = view.config is not None and view.config.max_nodes == 1  # then no standby can ever join
+    for v in () if has_one_node else slots.kept:
         parts.append(f"{v.node.node_id} keeps slot {first_slot + v.node.slot} because there is no standby: {v.reason}")
     for v in slots.empty:
         parts.append(f"the others go on without {v.node.node_id}, because there is no standby: {v.reason}")
+    if slots.empty:
+        parts[-1] += readmit_advice(view)
     if slots.undone:
         names = some_names([v.node.node_id for v in slots.undone])
         parts.append(f"the larger group has failed, so the others go on without {names}")
@@ -217,7 +227,7 @@ def run_plan(view: View, parts: Mapping[int, Plan], lead: int, *, joins_at: int 
         sources |= {str(first + int(slot)): "replica" if heals else to for slot, to in part.recovery_source.items()}
         writers |= {f"{group}.{rank}": node_id for rank, node_id in part.writers.items()}
     held = newest.quarantined if newest is not None else ()
-    quarantined = {q.node_id: q for part in parts.values() for q in part.quarantined}
+    quarantined = _quarantined_by(parts.values(), {n.node_id for n in nodes.values()})
     busy = {*quarantined, *(n.node_id for n in nodes.values())}
     plan = Plan(
         generation=generation,
@@ -244,6 +254,18 @@ def run_plan(view: View, parts: Mapping[int, Plan], lead: int, *, joins_at: int 
         generations=tuple(generation if newest is None or n in parts else newest.generations[n] for n in range(groups)),
     )
     return named(plan)
+
+
+def _quarantined_by(parts: Iterable[Plan], active: Collection[str]) -> dict[str, Quarantined]:
+    """Merge the quarantines of several groups. Only one of them may know that a reserve is accused, or has a slot."""
+    found: dict[str, Quarantined] = {}
+    for part in parts:
+        for item in part.quarantined:
+            if not item.is_reserve:
+                found[item.node_id] = item
+            elif item.node_id not in active:
+                found.setdefault(item.node_id, item)
+    return found
 
 
 def named(plan: Plan) -> Plan:

@@ -25,6 +25,7 @@ from lmres.rendezvous.protocol.groups import group_of, group_view, group_views, 
 from lmres.rendezvous.protocol.plan import ActiveNode, Plan, some_names
 from lmres.rendezvous.protocol.planner import blame, fallback, network, preemption, restarts, signals
 from lmres.rendezvous.protocol.planner.decide import (
+    STANDBY_WAIT,
     RecoveryRules,
     decide,
     final_files,
@@ -41,7 +42,7 @@ from lmres.rendezvous.protocol.planner.decide import (
 from lmres.rendezvous.protocol.planner.decisions import ClockFacts, Commit, Decision, Wait
 from lmres.rendezvous.protocol.planner.planning import Case, active_nodes, calm_case, recovery_plan, run_plan
 from lmres.rendezvous.protocol.planner.resume import Checkpointing, Resume
-from lmres.rendezvous.protocol.planner.vacancies import SlotChanges, Vacancy, assign, candidates, empty_slot, missing
+from lmres.rendezvous.protocol.planner.vacancies import SlotChanges, Vacancy, assign, empty_slot, missing, spare_count
 from lmres.rendezvous.protocol.records import Begun, Done, Epoch, Finished, LeaveRequest, Rehearsal, Stepped
 from lmres.rendezvous.protocol.view import View
 from lmres.system.words import counted
@@ -195,7 +196,8 @@ class _GroupRules(RecoveryRules):
         begins_together = quorum.world == "fixed" and whole.get(Begun) != Begun(has_begun=True)
         others_train = complete >= quorum.min_replicas and not begins_together
         if isinstance(decision, Wait) and decision.for_standby and others_train:
-            return replace(decision, reason=f"{decision.reason}, while the other replicas go on", for_standby=False)
+            reason = decision.reason.replace(STANDBY_WAIT, f"{STANDBY_WAIT}, while the other replicas go on")
+            return replace(decision, reason=reason, for_standby=False)
         return decision
 
     def start_again(self, why: str, *, is_rehearsal: bool = False) -> Decision:
@@ -279,7 +281,8 @@ def _start(run: _Run) -> Decisions:
 def _shut_down(run: _Run, newest: Plan) -> Decisions | None:
     """Decide for nodes that were told to end, unless their groups can leave while the others go on."""
     view, staying = run.view, run.staying()
-    spare, others_wait = len(candidates(view)) if staying else 0, run.policy.on_no_standby != "fail"
+    spare = spare_count(view) if staying else 0
+    others_wait = run.policy.on_no_standby != "fail"
     shutdown = preemption.shutdown(view, newest, spare=spare, phase=run.observed.leaving, others_wait=others_wait)
     if shutdown is None or (shutdown.nodes and not shutdown.whole and len(staying) >= run.quorum.min_replicas):
         return None
@@ -306,7 +309,7 @@ def _finish(run: _Run, newest: Plan) -> Decisions | None:
     if not ended or len(ended) + len(absent) < len(views) or not is_last:
         return None
     if finished and not has_result:  # those that have ended relied on these
-        if any(len(candidates(views[n])) >= run.quorum.replica_nodes for n in absent):
+        if any(spare_count(views[n]) >= run.quorum.replica_nodes for n in absent):
             return None
         why = f"replica {some_names(sorted(finished))} completed the training"
         return _fail(run, f"{why}, but was lost before the end of the program, so the job must be started again")
@@ -317,7 +320,7 @@ def _finish(run: _Run, newest: Plan) -> Decisions | None:
             why = f"the others have ended the program where replica {n} went on: {cause.detail}"
             return _fail(run, why, ExitCode.NO_PROGRESS)
     if has_result and is_fixed and run.checkpointing.enabled:
-        if absent == [0] and len(candidates(views[0])) >= run.quorum.replica_nodes:
+        if absent == [0] and spare_count(views[0]) >= run.quorum.replica_nodes:
             return None
         # The end of the others may not be that of a replica that has failed by itself. A signal may have ended all.
         failed = {n for n, c in causes.items() if c and (c.exit_status == 0 or not fallback.is_from_outside(c))}

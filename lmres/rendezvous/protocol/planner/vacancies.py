@@ -1,22 +1,30 @@
-"""Find the slots that their nodes can not or should not keep, and the standbys that take them."""
+"""Find the slots that their nodes can not or should not keep, and the standbys that take them.
+
+A node that was quarantined only for crashes and hangs is a *reserve*: it takes a slot that would otherwise stay empty.
+It never replaces a node that can still train, so two failing nodes cannot take turns for ever.
+"""
 
 from collections import Counter
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field, replace
 
 from lmres.policy.schema import Recovery
-from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan, Strike
+from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan, Strike, plain_text
 from lmres.rendezvous.protocol.planner import blame, ordering
 from lmres.rendezvous.protocol.records import Equipment, Member, Ready
 from lmres.rendezvous.protocol.view import View
 from lmres.scout.failures import Recorded
 
 _FAULTS = "process faults"
+_MAX_NAMED = 3
 
 
 @dataclass(frozen=True, slots=True)
 class Vacancy:
-    """A slot that its node can not keep (``hard``) or should not keep."""
+    """A slot that its node can not keep (``hard``) or should not keep.
+
+    ``is_reserve``: the quarantine leaves the node a reserve. ``is_leaving``: the node still trains, but is about to end.
+    """
 
     node: ActiveNode
     reason: str
@@ -26,6 +34,8 @@ class Vacancy:
     since_revision: int = 0
     failure_class: Recorded = "drain"
     cause: Cause | None = None
+    is_reserve: bool = False
+    is_leaving: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -73,13 +83,17 @@ def merged(found: Iterable[Vacancy]) -> list[Vacancy]:
     """Return one vacancy for each slot, so that only one standby takes it.
 
     Of several, the hard one counts, else the first. Quarantine and dismissal apply if any of them asks for it.
+    The node is a reserve only if each reason for its quarantine allows that.
     """
     slots: dict[int, Vacancy] = {}
     for vacancy in found:
         other = slots.get(vacancy.node.slot, vacancy)
         first, second = (vacancy, other) if vacancy.hard and not other.hard else (other, vacancy)
+        quarantines = [each for each in (first, second) if each.quarantine]
         slots[vacancy.node.slot] = replace(
             first,
+            is_reserve=bool(quarantines) and all(each.is_reserve for each in quarantines),
+            is_leaving=first.is_leaving or second.is_leaving,
             quarantine=first.quarantine or second.quarantine,
             dismissed=first.dismissed or second.dismissed,
             since_revision=max(first.since_revision, second.since_revision),
@@ -109,7 +123,7 @@ def missing(view: View, newest: Plan, witnesses: list[blame.FaultWitness]) -> li
         elif hold is not None and hold.kind == "drain":
             found.append(Vacancy(node, f"{name} is drained by the operator ({hold.reason})", quarantine=True))
         elif (notice := view.leaving(name)) is not None:
-            found.append(Vacancy(node, f"{name} was told to end ({notice.reason})"))
+            found.append(Vacancy(node, f"{name} was told to end ({notice.reason})", is_leaving=True))
         elif (why := view.unfit_reason(name)) is not None:
             found.append(Vacancy(node, f"{name} is unhealthy ({why})", quarantine=True, failure_class="node_unhealthy"))
         elif (cause := replaced.get(name)) is not None:
@@ -140,9 +154,12 @@ def struck(
 
 def struck_out(node: ActiveNode, strikes: tuple[Strike, ...], policy: Recovery) -> list[Vacancy]:
     """Return a vacancy if the node has too many strikes."""
-    count = sum(s.node_id == node.node_id for s in strikes)
-    reason = f"{node.node_id} has had {count} {_FAULTS} (recovery.node_strikes is {policy.node_strikes})"
-    return [Vacancy(node, reason, quarantine=True)] if count >= policy.node_strikes else []
+    own = [strike for strike in strikes if strike.node_id == node.node_id]
+    if len(own) < policy.node_strikes:
+        return []
+    reason = f"{node.node_id} has had {len(own)} {_FAULTS} (recovery.node_strikes is {policy.node_strikes})"
+    is_reserve = policy.quarantined == "park" and not any(strike.is_hardware for strike in own)
+    return [Vacancy(node, reason, quarantine=True, is_reserve=is_reserve)]
 
 
 def without_cleared(newest: Plan) -> Plan:
@@ -165,7 +182,7 @@ def assign(
     The node that held the slot comes first if it has returned. Then comes a standby of its failure domain, which keeps
     the ranks close to their neighbours, unless that domain has failed. The other slots get the other standbys in the
     scheduler's order; those in failed domains and those with late heartbeats (``silent``) come last. A node whose
-    equipment differs is taken only if there are too few others.
+    equipment differs is taken only if there are too few others. Reserves get the slots that would still be empty.
 
     ``taken``: by other groups. ``run``: the records of the whole run, if ``view`` is that of a group.
     """
@@ -189,6 +206,12 @@ def assign(
             if (member := next(near if is_near else iter(pool), None)) is not None:
                 pool.remove(member)
                 chosen[vacancy.node.slot] = member
+    needy = [v for v in ordered if (v.hard or v.is_leaving) and v.node.slot not in chosen]
+    if needy:
+        last_resort = [m for m in reserves(view) if m.node_id not in taken]
+        last_resort.sort(key=lambda m: m.node_id in silent)
+        for vacancy, reserve in zip(needy, last_resort, strict=False):
+            chosen[vacancy.node.slot] = reserve
     unfilled = [v for v in ordered if v.node.slot not in chosen]
     return SlotChanges(
         chosen=chosen,
@@ -200,10 +223,39 @@ def assign(
 
 def candidates(view: View) -> list[Member]:
     """Return the healthy standbys in order of registration."""
+    return _able(view, view.standbys())
+
+
+def reserves(view: View) -> list[Member]:
+    """Return the healthy reserves, in the order in which they were quarantined."""
+    return _able(view, view.live_among(view.reserve_ids()))
+
+
+def spare_count(view: View) -> int:
+    """Return how many empty slots could be filled now."""
+    return len(candidates(view)) + len(reserves(view))
+
+
+def _able(view: View, members: Iterable[Member]) -> list[Member]:
+    """Return the members that are not unhealthy, accused of a fault, or about to end."""
     newest = view.newest_plan()
     accused = to_be_replaced(view, newest) if newest is not None else {}
-    fit = (m for m in view.standbys() if view.unfit_reason(m.node_id) is None and m.node_id not in accused)
+    fit = (m for m in members if view.unfit_reason(m.node_id) is None and m.node_id not in accused)
     return [m for m in fit if view.leaving(m.node_id) is None]
+
+
+def readmit_advice(view: View) -> str:
+    """Return a clause that names the live nodes that an operator could readmit to fill a slot; empty without any."""
+    newest = view.newest_plan()
+    active = {node.node_id for node in newest.active} if newest is not None else set()
+    excluded = active.union(view.reserve_ids())
+    clauses = []
+    for member in view.live_members():
+        name = member.node_id
+        reason = view.quarantine_reason(name)
+        if reason is not None and name not in excluded:
+            clauses.append(f"; if {name} is fit to train, run 'lmres readmit {name}' (out of use: {plain_text(reason)})")
+    return "".join(clauses[:_MAX_NAMED])
 
 
 def differences(view: View) -> dict[str, tuple[str, ...]]:
