@@ -12,7 +12,7 @@ from lmres.adapters.snapshots.meter import INNER_CALL_S, STEP_S, Meter
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.protocol.coordinator import AgreedSteps
 from lmres.gemini.protocol.messages import Missed, Overdue
-from lmres.gemini.protocol.pace import CapturePace, PaceRules
+from lmres.gemini.protocol.pace import BufferShortage, CapturePace, PaceRules
 from lmres.link.settings import ResumeSettings
 
 STALE_S = 10.0
@@ -67,6 +67,7 @@ class SnapshotSchedule:
         self._held_by: int | None = None  # the pid of the vault that has that step, or does not need it
         self._reported_miss = self._replaced_miss = 0
         self._has_reported_overdue = False
+        self._shortage: BufferShortage | None = None
         self._told_s = 0.0  # from the last capture to the last report of the pace
 
     def urgency(self, step: int) -> Urgency:
@@ -121,6 +122,7 @@ class SnapshotSchedule:
 
     def began(self, step: int, modules: int) -> None:
         """Note that a capture begins, and measure what protection has cost since the last one."""
+        self._shortage = None
         span = self.meter.cut(steps=max(1, self._steps), steps_s=self._steps * (modules * INNER_CALL_S + STEP_S))
         if self._is_measuring:
             self.pace.passed(span)
@@ -159,11 +161,8 @@ class SnapshotSchedule:
         a buffer is free. ``is_put_off``: the state is unfit for a snapshot, which the user learns in another way."""
         pace, vault = self.pace, self._vault
         step_s = pace.choice.step_s or self.meter.since_s / max(1, self._steps)
-        work_s = (self._steps - 1) * step_s  # this boundary may still capture
-        is_overdue = self._last_step > 0 and pace.is_overdue(steps=self._steps - 1, work_s=work_s)
-        if is_overdue and not (self._has_reported_overdue or is_put_off):
-            self._has_reported_overdue = True
-            vault.report(Overdue(steps=self._steps - 1, work_s=work_s))
+        if self._last_step > 0 and not self._has_reported_overdue:
+            self._watch_shortage(step, is_put_off=is_put_off)
         extra_step = pace.extra_step(step, step_s)
         if extra_step is None or missed == self._replaced_miss:
             return
@@ -173,3 +172,16 @@ class SnapshotSchedule:
         elif missed != self._reported_miss:
             self._reported_miss = missed
             vault.report(Missed(step))
+
+    def _watch_shortage(self, step: int, *, is_put_off: bool) -> None:
+        """Report once that training has gone on for far longer than planned while no buffer was free."""
+        if is_put_off or self._vault.has_grant():
+            self._shortage = None
+            return
+        if self._shortage is None:
+            self._shortage = BufferShortage(step, self.meter.since_s)
+        shortage = self._shortage
+        shortage.extend(step, self.meter.since_s)
+        if self.pace.is_overdue(steps=shortage.steps, work_s=shortage.work_s):
+            self._has_reported_overdue = True
+            self._vault.report(Overdue(steps=shortage.steps, work_s=shortage.work_s))

@@ -138,6 +138,31 @@ class IntervalChoice:
     between_failures_s: float = 0.0
 
 
+class BufferShortage:
+    """Measures the training that a rank does while it has no free buffer for a snapshot.
+
+    The longest step is left out. It may contain a callback or a breakpoint, which is no work that a fault would undo,
+    and during which the other ranks cannot release the buffers either.
+    """
+
+    def __init__(self, step: int, now_s: float) -> None:
+        self.steps = 0
+        self._first_step = step
+        self._began_s = now_s
+        self._last_s = now_s
+        self._longest_s = 0.0
+
+    def extend(self, step: int, now_s: float) -> None:
+        """Note that no buffer is free at the boundary after this step either."""
+        self.steps = step - self._first_step
+        self._longest_s = max(self._longest_s, now_s - self._last_s)
+        self._last_s = now_s
+
+    @property
+    def work_s(self) -> float:
+        return self._last_s - self._began_s - self._longest_s
+
+
 class CapturePace:
     """Keeps the capture ``interval`` that is in force, in steps, and the ``choice`` of this rank."""
 
