@@ -84,15 +84,19 @@ class Resharding:
         return f"the number of ranks has changed from {self.old_count} to {self.count}"
 
     def meaning(self, batch: tuple[int, int] | None = None) -> str:
-        """Return the message for the user. ``batch``: the global batch then and now, if the ranks divide one order of
-        the samples among themselves."""
-        data = (
-            f"The global batch of the data loader was {batch[0]}, and is {batch[1]}. The epoch continues with its"
-            " unused samples, to within one batch"
-            if batch is not None
-            else f"The global batch is {self.count}/{self.old_count} of what it was, unless the program derives its"
-            " batch from the world size. Samples of this epoch may be repeated or left out"
-        )
+        """Return the message for the user. ``batch``: the samples in one batch of all loaders, then and now, if the
+        ranks divide one order of the samples among themselves. How many batches make a step is not known here."""
+        if batch is None:
+            data = (
+                "The global batch changes with the number of ranks, unless the program adapts its batch size or its"
+                " gradient accumulation. Samples of this epoch may be repeated or left out"
+            )
+        else:
+            data = (
+                f"One batch from each rank's data loader was {batch[0]} samples in all, and is {batch[1]}; the global"
+                " batch is that times the program's steps of gradient accumulation. The epoch continues with its"
+                " unused samples, to within one batch"
+            )
         return f"{self.change} after step {self._source.key.step}. Model and optimizer are as they were. {data}"
 
     def refusal(self, why: str) -> ReshardRefused:
