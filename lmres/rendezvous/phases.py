@@ -83,6 +83,22 @@ class Marks:
     first_step_ms: int | None = None
     start_parts: dict[int, dict[str, float]] = field(default_factory=dict)
     """In seconds, by rank."""
+    attempts: int = 1
+    """The plans since training last made a step, including this one."""
+    first_failure_ms: int | None = None
+    """If there were earlier attempts, when the failure happened that stopped the training."""
+
+    @property
+    def stopped_since_ms(self) -> int:
+        """When training stopped: at this attempt's failure, or at an earlier one that no step has followed."""
+        if self.first_failure_ms is not None:
+            return self.first_failure_ms
+        return self.noticed_ms - (self.detect_ms or 0)
+
+    @property
+    def earlier_s(self) -> float:
+        """The seconds that earlier attempts have taken before ``total_s`` begins."""
+        return (self.noticed_ms - (self.detect_ms or 0) - self.stopped_since_ms) / 1000
 
     def note_parts(self, rank: int, parts: Mapping[str, float], began_ms: int) -> None:
         """Keep a worker's report. Until ``began_ms`` it has started Python and imported torch."""

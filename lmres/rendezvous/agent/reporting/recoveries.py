@@ -8,6 +8,7 @@ The control thread calls this after each round, and the monitor of the workers w
 
 import logging
 import threading
+from collections.abc import Sequence
 from dataclasses import replace
 
 from lmres.link import messages
@@ -48,6 +49,8 @@ class Recoveries:
         self._attempt: Attempt | None = None
         self._marks: Marks | None = None
         """Of the attempt, until it is reported."""
+        self._last_marks: Marks | None = None
+        """Of the newest attempt, also after it was reported or has failed."""
         self._is_blind = False
         """Whether workers have started whose steps may never be seen."""
         self._is_in_loop = False
@@ -88,6 +91,11 @@ class Recoveries:
                 noticed_ms=first_ms.get(blamed, first_ms.get("", now)),
                 planned_ms=now,
             )
+            previous = self._last_marks
+            if previous is not None and previous.generation > newest and _made_no_step(plans, previous.generation):
+                self._marks.attempts = previous.attempts + 1
+                self._marks.first_failure_ms = previous.stopped_since_ms
+            self._last_marks = self._marks
 
     def settle(self) -> None:
         """End the attempt, because a new plan or the end of the run has come."""
@@ -201,7 +209,17 @@ class Recoveries:
             done = LEVELS[now.level].done if now.level else "restarted in"
             what = "this replica trains again after" if self._context.is_replica else done
             how = f": from step {now.step}, level {now.level}, steps lost: {now.steps_lost}" if now.level else ""
-            log.info("%s %.2f s%s (generation %d)", what, phases["total_s"], how, generation)
+            attempts = f", after {marks.attempts} attempts" if marks.attempts > 1 else ""
+            total_s = marks.earlier_s + phases["total_s"]
+            log.info("%s %.2f s%s (generation %d%s)", what, total_s, how, generation, attempts)
+
+
+def _made_no_step(plans: Sequence[Plan], generation: int) -> bool:
+    """Return whether this generation is the one before the last of ``plans``, and a restart that made no step."""
+    if len(plans) < 2:
+        return False
+    before, plan = plans[-2:]
+    return before.generation == generation and before.from_generation > 0 and plan.steps_made <= before.recovery_step
 
 
 def _is_in_loop(worker: WorkerProcess) -> bool:

@@ -45,6 +45,7 @@ OVERDUE = (
 )
 IN_RESERVE = "this node is now out of use until a slot has no other node, or until 'lmres readmit %s': %s"
 OUT_OF_USE = "this node is now out of use until it is readmitted with 'lmres readmit %s': %s"
+_FAILED_CHECKS = ("the replay failed", "its state cannot be digested")
 _LOG_LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING}
 
 
@@ -234,7 +235,9 @@ class AgentReporter:
                 emit("protection_armed", generation, adapter=adapter, parts=[*message.parts], reason=reason, rank=rank)
             case messages.ProtectionStatus(adapter=adapter, reason=reason) if is_current:
                 emit("protection_off", generation, adapter=adapter, parts=[*message.parts], reason=reason, rank=rank)
-                log.warning("rank %s: its results are not compared: %s", rank, reason, extra=extra)
+                # What a check cannot cover is a property of the program, which 'lmres status' shows.
+                level = logging.WARNING if reason.startswith(_FAILED_CHECKS) else logging.DEBUG
+                log.log(level, "rank %s is not checked for silent corruption: %s", rank, reason, extra=extra)
             case messages.ProtectionLost(adapter=adapter, reason=reason) if is_current:
                 emit("protection_off", generation, adapter=adapter, parts=["checkpoint"], reason=reason, rank=rank)
                 log.warning("rank %s: its training state is not protected: %s", rank, reason, extra=extra)
