@@ -17,7 +17,7 @@ import fcntl
 import mmap
 import os
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -175,10 +175,14 @@ class Segment:
         os.close(self.fd)
 
 
-def host_room(held: int, fraction: float) -> MemoryRoom:
-    """Return how much memory the host, or this process's container, can still give."""
+def host_room(held: int, fraction: float, below_peaks: Collection[int] = ()) -> MemoryRoom:
+    """Return how much memory the host, or this process's container, can still give.
+
+    ``below_peaks``: for each worker, the bytes that it has released since its peak and may need again.
+    """
     free = [psutil.virtual_memory().available, *(group.free for group in cgroups.memory_groups())]
-    return MemoryRoom(available=max(0, min(free)), held=held, fraction=fraction)
+    room = MemoryRoom(available=max(0, min(free)), held=held, fraction=fraction)
+    return room.at_peaks(below_peaks)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -55,6 +55,8 @@ _BY_SOURCE: dict[ErrorSource, tuple[FailureClass, Weight]] = {
 }
 _UNCAUGHT = re.compile(r"what\(\): +|(?=Process group watchdog thread terminated)|(?=Watchdog caught collective)")
 """Where the message begins in what the C++ runtime, or NCCL's watchdog, prints before an abort."""
+OWN_MEMORY = " (lmres held "
+"""Begins the last part of the detail of a kill for memory. Its numbers differ between equal failures."""
 ABORT_TYPE = "C++ exception"
 DESYNC_TYPE = "CollectiveDesync"
 """A worker has found that its collectives differ from those of other replicas. With ``NO_MAJORITY`` theirs may be the

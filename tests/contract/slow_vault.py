@@ -54,7 +54,7 @@ def main(argv: list[str]) -> None:
 
         return held
 
-    def room(held: int, fraction: float) -> MemoryRoom:
+    def room(held: int, fraction: float, below_peaks: object) -> MemoryRoom:
         if (folder / "tight").exists():
             return MemoryRoom(available=0, held=held, fraction=fraction)
         return MemoryRoom(available=HOST_BYTES - held, held=held, fraction=fraction)

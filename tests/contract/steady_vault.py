@@ -8,6 +8,10 @@ from lmres.gemini.vault import main as vault
 HOST_BYTES = 1 << 30
 
 
+def room(held: int, fraction: float, below_peaks: object) -> MemoryRoom:
+    return MemoryRoom(available=HOST_BYTES - held, held=held, fraction=fraction)
+
+
 def main(argv: list[str]) -> None:
-    vault.host_room = lambda held, fraction: MemoryRoom(available=HOST_BYTES - held, held=held, fraction=fraction)
+    vault.host_room = room
     vault.main(argv)

@@ -2,14 +2,21 @@
 
 The limit is a fraction of the memory that the host or the container could give if this vault held nothing, that is, the
 available memory plus the memory that the vault holds. So the limit does not shrink when the vault grows.
+
+The vault measures between two steps, when the workers hold least. So memory that a worker has used before and has
+released, for activations or for an evaluation, does not count as available.
 """
 
-from dataclasses import dataclass
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass, replace
 
 _WRITE_S = 60.0
 _WRITE_BYTES_PER_S = 10 << 20
 _SLOW_BYTES_PER_S = 1e9
 _ROUND_MARGIN = 2
+_TIGHT_SHARE = 0.25
 MAX_ROUND_S = 1800.0
 STEP_HASHES_BYTES = 1 << 18
 """The memory in which a worker keeps the hashes of its last steps. Its vault holds it, so it outlives the worker."""
@@ -30,11 +37,28 @@ def write_limit_s(size: int) -> float:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemoryRoom:
-    """Memory in bytes. ``available``: what host and container can still give, the smaller of both."""
+    """Memory in bytes. ``available``: what host and container can still give, the smaller of both.
+
+    ``for_peaks``: what is free now, but is left out of ``available`` because the workers need it at their peak.
+    """
 
     available: int
     held: int
     fraction: float
+    for_peaks: int = 0
+
+    def at_peaks(self, below_peaks: Collection[int]) -> MemoryRoom:
+        """Return the room that is left when each worker is back at its peak, from which it is so many bytes away."""
+        needed = sum(below_peaks)
+        if needed > self.available + self.held:  # they would not have fitted, so they did not come at the same time
+            needed = max(below_peaks)
+        # A negative ``available`` is what the vault must give back.
+        return replace(self, available=max(self.available - needed, -self.held), for_peaks=needed)
+
+    @property
+    def is_tight(self) -> bool:
+        """Whether the vault holds nearly all memory that the workers leave, and more than its limit."""
+        return self.held > self.limit and self.available < _TIGHT_SHARE * self.held
 
     @property
     def limit(self) -> int:
@@ -53,9 +77,10 @@ class MemoryRoom:
         free = self.available + self.held
         percent = -(-100 * needed // max(free, 1))
         remedy = f"raise the fraction to at least {percent / 100:g}" if percent < 100 else "give the job more memory"
+        peaks = f" beside the workers' peak, which takes {size_text(self.for_peaks)} more" if self.for_peaks else ""
         return (
             f"the vault may hold {size_text(self.limit)} (checkpoint.memory_limit_fraction {self.fraction:g} of the "
-            f"{size_text(free)} available to it): {remedy}, or {instead}"
+            f"{size_text(free)} available to it{peaks}): {remedy}, or {instead}"
         )
 
 

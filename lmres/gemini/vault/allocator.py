@@ -7,6 +7,8 @@ Rules:
 3. Buffers are allocated in pieces, by several threads.
 4. A buffer that the budget takes back is freed when its snapshot is no longer needed. What has to replace it waits.
 5. If the system gives less than the limit promises, the budget drops its last item for a while.
+6. So it does if the workers grow until they need the memory of the older snapshots. The two buffers that protect the
+   training stay: a worker that leaks is killed in any case, and then needs them.
 """
 
 from collections import Counter
@@ -16,7 +18,9 @@ from functools import partial
 
 from lmres.gemini.memory import MemoryRefused, Segment, Wish
 from lmres.gemini.protocol.budget import Lack, MemoryBudget, MemoryNeeds, budget, shortage
+from lmres.gemini.protocol.buffer_table import BUFFERS_PER_RANK
 from lmres.gemini.protocol.coordinator import GroupVerdict
+from lmres.gemini.protocol.limits import size_text
 from lmres.gemini.protocol.messages import Assignment
 from lmres.gemini.vault.ranks import LocalRank
 from lmres.gemini.vault.replication.receiver import CopyReceiver
@@ -64,6 +68,18 @@ class Allocator:
         self._is_settled = False
         if measure and not self._running:  # pages that are being allocated would count as held and as available
             self._room = self.services.memory.room
+
+    def yield_to_workers(self) -> None:
+        """Free the buffers for older snapshots if the workers are about to run out of memory. Call it periodically."""
+        if self.budget is None or self.budget.buffers <= BUFFERS_PER_RANK or self._running:
+            return
+        room = self.services.memory.room
+        if room.is_tight:
+            essential = BUFFERS_PER_RANK * (self.budget.state_bytes + self.budget.copies_bytes)
+            why = f"the workers have grown, and only {size_text(max(0, room.available))} of memory are left"
+            self._lower(why, limit=essential)
+            self.needs_changed()
+            self.services.changed()
 
     def lend_buffers(self) -> None:
         """Offer the free buffers of copies to a restore. A standby has buffers of just the size that it needs."""
@@ -194,11 +210,12 @@ class Allocator:
         for start in starts:
             self.services.touching.run(partial(segment.touch, start, start + _PIECE_BYTES), touched)
 
-    def _lower(self, why: str) -> None:
-        """Give less than the present budget for a while."""
+    def _lower(self, why: str, *, limit: int | None = None) -> None:
+        """Give less than the present budget for a while, or at most ``limit`` bytes."""
         if self.budget is None:
             return
-        self._ceiling = ceiling = self.budget.total_bytes - 1, why
+        ceiling = (self.budget.total_bytes - 1 if limit is None else limit, why)
+        self._ceiling = ceiling
         self._starved_since_s = None
 
         def lift() -> None:

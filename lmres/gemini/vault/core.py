@@ -76,6 +76,11 @@ class VaultCore:
         self._listing = Listing(services, self.persister.files, self.progress)
         self.saver = Saver(services, self.persister.files, self.announcer, self.in_memory, self.round_s)
 
+    @property
+    def has_restored(self) -> bool:
+        """Whether the workers of this generation have started from a snapshot."""
+        return self.generation in self._bases
+
     def _past_of(self, key: Key) -> Callable[[Key], bool]:
         return partial(in_past, of=key, bases=self._bases)
 

@@ -23,6 +23,8 @@ from pathlib import Path
 import msgspec
 
 from lmres.gemini.memory import PartIndex, SegmentPool, host_room
+from lmres.gemini.protocol.limits import MemoryRoom
+from lmres.system.process_memory import below_peak_bytes
 from lmres.gemini.protocol.messages import VaultOptions
 from lmres.gemini.vault.copy_rate import CopyRate
 from lmres.gemini.vault.core import VaultCore
@@ -60,12 +62,17 @@ def serve(options: VaultOptions, private: socket.socket, path: Path) -> None:
     def changed() -> None:
         core.changed()
 
+    def room(held: int) -> MemoryRoom:
+        workers = services.worker_processes.copy()  # other threads call this too
+        below_peaks = [max(0, below_peak_bytes(pid) - restored) for pid, restored in workers.items()]
+        return host_room(held, services.options.memory_limit_fraction, below_peaks)
+
     services = Services(
         options=options,
         secret=read_secret(options.secret_file),
         loop=loop,
         connecting=Threads(loop, "connect", _CONNECTING),
-        memory=SegmentPool(lambda held: host_room(held, services.options.memory_limit_fraction)),
+        memory=SegmentPool(room),
         contents=PartIndex(),
         hashing=Threads(loop, "hash", max(1, min(_MOVING, cores // 2)), low_priority=True),
         touching=Threads(loop, "touch", max(2, min(_TOUCHING, cores))),
@@ -92,6 +99,10 @@ def serve(options: VaultOptions, private: socket.socket, path: Path) -> None:
             loop.stop()
         loop.at_tick(check_agent)
 
+    def check_memory() -> None:
+        core.allocator.yield_to_workers()
+        loop.at_tick(check_memory)
+
     def listen_without_file() -> None:
         try:
             reception.accept_at(unix.listen_without_file(path))
@@ -101,6 +112,7 @@ def serve(options: VaultOptions, private: socket.socket, path: Path) -> None:
     if isinstance(private.getsockname(), str):  # else it has no file from the start
         listen_without_file()
     check_agent()
+    check_memory()
     log(f"vault of {options.node_id} for run {options.run_id}: process {os.getpid()}, port {control.getsockname()[1]}")
     # The loaded modules stay for good, so the garbage collector need not check them again.
     gc.collect()

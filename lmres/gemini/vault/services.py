@@ -1,7 +1,7 @@
 """What all modules of the vault process share."""
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from lmres.gemini.memory import PartIndex, SegmentPool
 from lmres.gemini.protocol.messages import VaultOptions
@@ -31,3 +31,6 @@ class Services:
     changed: Callable[[], None]
     log: Callable[[str], None]
     copy_rate: CopyRate
+    worker_processes: dict[int, int] = field(default_factory=dict)
+    """By pid, the workers that have asked for buffers, with the size of the snapshot that each has restored. That
+    snapshot counts in the worker's peak of memory, although it belongs to the vault."""

@@ -98,6 +98,8 @@ class WorkerLink:
     def _reserve(self, message: messages.Reserve) -> None:
         if self._rank.worker is self:
             self._rank.memory.reserve(message)
+            restored = message.shared_bytes + message.own_bytes if self._core.has_restored else 0
+            self._services.worker_processes[self._pid] = restored
             self._core.allocator.needs_changed(measure=True)
             self._core.changed()
 
@@ -133,6 +135,7 @@ class WorkerLink:
 
     def _closed(self, _: VaultChannel, reason: str) -> None:
         if self._rank.worker is self:
+            self._services.worker_processes.pop(self._pid, None)
             self._rank.memory.detach(dead=self._pidfd < 0)
             self._services.log(f"rank {self._rank.rank}: worker {self._pid} disconnected ({reason})")
             self._core.changed()

@@ -13,6 +13,7 @@ If one of these threads fails, the workers are stopped and torch's main thread e
 import contextlib
 import functools
 import logging
+import os
 import subprocess
 import threading
 import time
@@ -122,6 +123,7 @@ class ControlLoop:
             self._vault = VaultController(
                 context, on_event=self._on_vault_event, why_killed=workers.faults.why_killed, step=lambda: workers.step
             )
+        workers.faults.own_processes = self._own_processes
         self._detectors = Detectors(context, workers)
         self._port = MasterPort(options.ports)
         self._restarts_left: int | None = None
@@ -133,6 +135,14 @@ class ControlLoop:
         self._vault_plan: VaultPlan | None = None  # of the outcome's plan
         self._control = threading.Thread()
         self._is_unguarded, self._has_verdict = threading.Event(), threading.Event()
+
+    def _own_processes(self) -> dict[str, int | None]:
+        forks = self._readiness.forks
+        return {
+            "vault": self._vault.pid if self._vault is not None else None,
+            "agent": os.getpid(),
+            "warm workers": forks.pid if forks is not None else None,
+        }
 
     def start(self, on_round: Callable[[Outcome, Inputs], None]) -> None:
         """Start the parts and the threads. ``on_round`` is called in the control thread, after each round."""

@@ -10,7 +10,7 @@ import os
 import signal
 import threading
 import time
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Literal
@@ -26,6 +26,7 @@ from lmres.rendezvous.workers.process import WorkerProcess
 from lmres.rendezvous.workers.proctree import Process, scan, with_descendants
 from lmres.scout.evidence import (
     ABORT_TYPE,
+    OWN_MEMORY,
     STATE_TYPES,
     FaultFinding,
     abort_message,
@@ -36,6 +37,7 @@ from lmres.scout.evidence import (
 )
 from lmres.scout.health.probes.oom import OomWatch
 from lmres.scout.leaks import MemoryHistory
+from lmres.system.process_memory import anonymous_bytes, segment_bytes
 
 log = logging.getLogger("lmres")
 
@@ -66,6 +68,8 @@ class NodeFaults:
         self.banned: tuple[Banned, ...] = ()
         self._context, self._memory = context, memory
         self._should_run, self._on_out_of_memory = should_run, on_out_of_memory
+        self.own_processes: Callable[[], Mapping[str, int | None]] = lambda: {"agent": os.getpid()}
+        """Returns the pids of the processes of lmres on this host, by their names in messages."""
         self._oom = OomWatch()
         self._lock = threading.Lock()
         self._generation = self._origin = self._safe_step = 0
@@ -107,9 +111,20 @@ class NodeFaults:
     def why_killed(self, pid: int) -> str:
         """Return the evidence that the kernel killed a process of this agent to free memory, or an empty string."""
         why = self._oom.cause(pid)
-        if why:
-            self._on_out_of_memory()
-        return why
+        if not why:
+            return ""
+        held = self.own_memory()  # before the vault is told to give some back
+        self._on_out_of_memory()
+        return f"{why}{OWN_MEMORY}{held})"
+
+    def own_memory(self) -> str:
+        """Return how much memory the processes of lmres hold on this host, in words."""
+        pids = self.own_processes()
+        sizes = {name: anonymous_bytes(pid) if pid is not None else 0 for name, pid in pids.items()}
+        if (vault := pids.get("vault")) is not None:
+            sizes["vault"] += segment_bytes(vault)
+        parts = ", ".join(f"{name} {size / 1e6:.0f} MB" for name, size in sizes.items())
+        return f"{sum(sizes.values()) / 1e6:.0f} MB: {parts}"
 
     def note_cold_start(self) -> int:
         """Return how long the first workers have taken until their first step or fault, which is now at the latest."""

@@ -192,6 +192,12 @@ class VaultController:
         frozen = self._frozen
         return frozen is not None and frozen.generation == generation
 
+    @property
+    def pid(self) -> int | None:
+        """The pid of the vault, or None while there is none."""
+        vault = self._supervisor.vault
+        return vault.pid if vault is not None else None
+
     def squeeze(self) -> None:
         """Lower the memory limit of the vault, because the kernel killed a process of this node to free memory."""
         self._orders.put(self._supervisor.squeeze)

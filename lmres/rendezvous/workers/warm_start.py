@@ -129,6 +129,12 @@ class ForkServer:
             self._changed.notify_all()
 
     @property
+    def pid(self) -> int | None:
+        """The pid of the server, or None while there is none."""
+        server = self._server
+        return server.child.pid if server is not None else None
+
+    @property
     def ready(self) -> bool:
         """Whether workers can be forked now."""
         server = self._server

@@ -21,7 +21,7 @@ from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan, Streak, Stri
 from lmres.rendezvous.protocol.records import Evidence, Gone, Member
 from lmres.rendezvous.protocol.view import View
 from lmres.scout.device_errors import ErrorSource, source_of
-from lmres.scout.evidence import WEIGHT_ORDER
+from lmres.scout.evidence import OWN_MEMORY, WEIGHT_ORDER
 from lmres.scout.failures import traits_of
 
 SOON_MS = 120_000
@@ -193,7 +193,7 @@ def _signature(first: FaultWitness, clear: bool, *, restored: bool) -> str:
     elif cause.rank is not None and cause.exit_status is not None:
         if cause.exit_status < 0 and not cause.step:
             return ""
-        what = f"rank {cause.rank} {cause.detail}"
+        what = f"rank {cause.rank} {cause.detail.partition(OWN_MEMORY)[0]}"
     elif (traits.workers == "stuck" or traits.voids_state) and cause.step:
         what = f"rank {cause.rank}"
     elif cause.failure_class == "node_lost" and cause.step:
