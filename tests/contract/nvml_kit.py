@@ -39,6 +39,9 @@ class Nvml(SimpleNamespace):
     def nvmlDeviceGetUUID(self, device: int) -> str:
         return f"GPU-{device}abc"
 
+    def nvmlDeviceGetPciInfo(self, device: int) -> SimpleNamespace:
+        return SimpleNamespace(domain=0, bus=0x10 + device, device=0)
+
     def nvmlDeviceGetName(self, device: int) -> str:
         return "H200"
 

@@ -234,3 +234,7 @@ def test_equal_replicas_prove_nothing_after_a_replay_mismatch(
     plan = story.view.newest_plan()
     assert plan is not None
     assert (plan.recovery_step, plan.trust) == (9, trust)
+
+
+def test_unhealthy_node_starts_at_once_if_no_other_can_join(golden: Golden) -> None:
+    golden(Story(min_nodes=1, max_nodes=1)).joins("a").health("a", "disk: 10 MiB free").commits()

@@ -27,6 +27,8 @@ _UNCORRECTED = re.compile(
 _NONE_YET = re.compile(r"\b0 (?:UE|uncorrect)", re.IGNORECASE)
 _MEMORY = re.compile(r"EDAC|Memory failure|memory", re.IGNORECASE)
 Severity = Literal["fault", "warning", "harmless"]
+PciAddress = tuple[int, int, int]
+"""Domain, bus and device."""
 
 FATAL_XIDS = frozenset(
     {
@@ -61,6 +63,7 @@ RECOVERY_XID = 154
 
 _XID = re.compile(r"NVRM: Xid \(([^)]*)\): (\d+)(.*)")
 _SXID = re.compile(r"SXid \(([^)]*)\): (\d+, (Fatal|Non-fatal)?.*)")
+_GPU_ADDRESS = re.compile(r"NVRM: .*?\b([0-9a-fA-F]{4,8}):([0-9a-fA-F]{2}):([0-9a-fA-F]{2})\b", re.DOTALL)
 _OFF_THE_BUS = re.compile(r"NVRM: .*fallen off the bus", re.DOTALL)
 _FATAL_LINK = re.compile(r"\bFatal\s+XC")
 _NEW_ACTION = re.compile(r" to 0x([0-9a-fA-F]+)")
@@ -71,14 +74,22 @@ def killed_pids(lines: Iterable[str]) -> list[int]:
     return [int(found[1]) for found in map(_OOM.search, lines) if found]
 
 
-def judge_lines(lines: Collection[str], checks: Collection[str]) -> Reading:
-    """Judge new messages, without their prefix and in order. ``checks``: the parts of the host to judge."""
+def judge_lines(
+    lines: Collection[str], checks: Collection[str], own_gpus: Collection[PciAddress] | None = None
+) -> Reading:
+    """Judge new messages.
+
+    Args:
+        lines: The messages, without their prefix and in order.
+        checks: The parts of the host to judge.
+        own_gpus: The GPUs of this job. Messages about the GPUs of other jobs are ignored. None: all GPUs count.
+    """
     faults: list[str] = []
     notes: list[str] = []
     for line in lines:
         if message := read_gpu_message(line):
             severity, words = message
-            if severity != "harmless" and "gpu" in checks:
+            if severity != "harmless" and "gpu" in checks and not _is_of_other_job(line, own_gpus):
                 (faults if severity == "fault" else notes).append(one_line(words))
         elif _UNCORRECTED.search(line) and not _NONE_YET.search(line) and not _OOM.search(line):
             part = "memory" if _MEMORY.search(line) else "cpu"
@@ -88,6 +99,14 @@ def judge_lines(lines: Collection[str], checks: Collection[str]) -> Reading:
     if notes:
         return Reading(check=CHECK, found=notes[0], warning=notes[0])
     return Reading(check=CHECK, found=f"nothing of concern in {counted(len(lines), 'new line')}")
+
+
+def _is_of_other_job(line: str, own_gpus: Collection[PciAddress] | None) -> bool:
+    """Return whether a message names a GPU that this job does not use. An NVSwitch serves all jobs."""
+    match = _GPU_ADDRESS.search(line)
+    if own_gpus is None or match is None:
+        return False
+    return (int(match[1], 16), int(match[2], 16), int(match[3], 16)) not in own_gpus
 
 
 def read_gpu_message(line: str) -> tuple[Severity, str] | None:

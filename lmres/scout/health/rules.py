@@ -8,8 +8,9 @@ A host is healthy again after ``GOOD_READINGS`` good readings in a row. A kernel
 counts for ``EVENT_STANDS_MS``. A check that cannot run changes nothing.
 
 Training itself must not make a host unhealthy. So processor load has no rule, and an exhausted processor quota, little
-memory while workers run, or a clock jump only produce a warning. Limits in percent are capped, because 2 % of a memory
-of 2 TB is still plenty.
+memory or disk space while workers run, or a clock jump only produce a warning. So do dropped packets: the kernel also
+counts bursts of the training, and other hosts' traffic for unknown protocols and VLANs. Limits in percent are capped,
+because 2 % of a memory of 2 TB is still plenty.
 """
 
 from collections.abc import Iterable, Iterator
@@ -39,7 +40,7 @@ MAX_HOT_EVENTS_PER_S = 10.0
 MAX_ERROR_FRACTION, MIN_ERRORS_PER_S = 0.01, 1.0
 MAX_DROP_FRACTION, MIN_DROPS_PER_S = 0.05, 50.0
 CLOCK_JUMP_MS = 1_000
-LASTING_WARNINGS = frozenset({"cpu", "memory", "gpu"})
+LASTING_WARNINGS = frozenset({"cpu", "memory", "disk", "gpu", "network"})
 """Checks whose warnings describe a lasting state, not an event."""
 MAX_REASON_CHARS = 200
 RECOVERY_ACTIONS = {
@@ -164,11 +165,14 @@ def memory_reading(now: MemoryReading, *, is_busy: bool = False) -> Reading:
     return Reading(check="memory", status="unfit" if unfit else "fit", found=found)
 
 
-def disk_reading(now: Disk) -> Reading:
+def disk_reading(now: Disk, *, is_busy: bool = False) -> Reading:
+    """``is_busy``: workers run on this host. They may fill the disk of any host, so little space is only a warning."""
     if now.read_only:
         return Reading(check="disk", status="unfit", found=f"the file system of {now.path} is read-only", fact=True)
     unfit = now.free < _floor(now.total, MIN_DISK_FRACTION, MIN_DISK_BYTES, CAP_DISK_BYTES)
     found = f"{size(now.free)} free of {size(now.total)} in {now.path}"
+    if unfit and is_busy:
+        return Reading(check="disk", found=found, warning=f"little disk space is left while workers run: {found}")
     return Reading(check="disk", status="unfit" if unfit else "fit", found=found)
 
 
@@ -221,6 +225,8 @@ def network_reading(before: Network | None, now: Network) -> Reading:
         rate, share = rise / seconds, rise / (packets + rise)
         if rate > least and share > fraction:
             found = f"{now.interface}: {rate:.0f} {word} a second, {share:.0%} of the packets"
+            if word == "drops":
+                return Reading(check="network", found=found, warning=found)
             return Reading(check="network", status="unfit", found=found)
     return Reading(check="network", found=found)
 

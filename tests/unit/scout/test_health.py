@@ -78,6 +78,12 @@ def test_the_file_system_of_the_state_folder(disk: Disk, status: str, fact: bool
     assert "/s" in reading.found
 
 
+def test_a_disk_that_fills_while_workers_run_is_only_a_warning() -> None:
+    reading = disk_reading(Disk(path="/s", total=50 * GIB, free=MIB, read_only=False), is_busy=True)
+    assert reading.status == "fit" and mentions(reading.warning, "disk", "/s")
+    assert disk_reading(Disk(path="/s", total=50 * GIB, free=GIB, read_only=True), is_busy=True).status == "unfit"
+
+
 def test_load_and_quota_are_not_a_fault() -> None:
     before = Cpu(at_ms=0, quota_wait_us=0, hot_ms=0, hot_events=0)
     reading = cpu_reading(before, Cpu(at_ms=5_000, quota_wait_us=4_000_000, hot_ms=100, hot_events=3))
@@ -119,12 +125,13 @@ def test_network_links() -> None:
         (100_000, 5_000, 0, "unfit"),
         (3, 3, 0, "fit"),
         (100_000, 0, 3_000, "fit"),
-        (100_000, 0, 20_000, "unfit"),
+        (100_000, 0, 20_000, "fit"),
     ],
 )
 def test_errors_and_drops_that_keep_rising(packets: int, errors: int, drops: int, status: str) -> None:
     before = eth(0, packets=50, errors=7, drops=9)
     reading = network_reading(before, eth(5_000, packets=50 + packets, errors=7 + errors, drops=9 + drops))
+    assert ("drops" in reading.warning) == (drops == 20_000)
     assert reading.status == status and not reading.fact
 
 

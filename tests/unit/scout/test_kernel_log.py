@@ -43,6 +43,13 @@ def test_only_the_chosen_parts_are_judged() -> None:
     assert judge_lines([CHECK], ("cpu",)).status == "unfit"
 
 
+@pytest.mark.parametrize("line", [LOST, "NVRM: GPU 0000:65:00.0: GPU has fallen off the bus."])
+def test_the_gpu_of_another_job_says_nothing_about_this_one(line: str) -> None:
+    assert judge_lines([line], ALL, {(0, 0x17, 0)}).status == "fit"
+    assert judge_lines([line], ALL, {(0, 0x17, 0), (0, 0x65, 0)}).status == "unfit"
+    assert judge_lines([line, UNCORRECTED], ALL, ()).found.startswith("EDAC")
+
+
 def test_the_first_fault_is_named() -> None:
     reading = judge_lines([REMAP, UNCORRECTED, LOST], ALL)
     assert reading.found.startswith("EDAC MC0: 1 UE")

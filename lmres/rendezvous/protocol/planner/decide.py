@@ -201,7 +201,8 @@ def first_nodes(rules: RecoveryRules) -> Wait | tuple[list[Member], str]:
         names = some_names([m.node_id for m in ready]) or "none"
         reason = f"{len(ready)} of {counted(min_nodes, 'node has', 'nodes have')} joined ({names})"
         reason += "".join(f"; {m.node_id} is unhealthy ({view.unfit_reason(m.node_id)})" for m in unhealthy)
-        if len(usable) < min_nodes or not rules.observed.healthy_overdue:
+        has_room = len(usable) < rules.config.max_nodes  # else no healthy node can join
+        if len(usable) < min_nodes or (has_room and not rules.observed.healthy_overdue):
             return Wait(reason=reason, freeze=True)
         # Training on unhealthy nodes is better than not training.
         reason += "; no healthy node has joined, so the run starts with these"

@@ -17,6 +17,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from lmres.scout.health.kernel_log import PciAddress
 from lmres.scout.health.probes.readers import CannotRead
 from lmres.scout.health.rules import Gpu
 
@@ -45,11 +46,19 @@ class GpuMemory:
     by_pid: Mapping[int, int]
 
 
+def are_all_hidden(environ: Mapping[str, str] = os.environ) -> bool:
+    """Return whether the environment gives this job no GPU."""
+    return environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1")
+
+
 class Gpus:
-    """Not for several threads at once. Raises CannotRead if no device can be read."""
+    """Not for several threads at once. Raises CannotRead if no device can be read.
+
+    ``pci_addresses``: those of the visible devices, or None if one of them is not known.
+    """
 
     def __init__(self, nvml: Any = None, environ: Mapping[str, str] = os.environ) -> None:
-        if environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1"):  # a broken driver does not concern this job
+        if are_all_hidden(environ):  # a broken driver does not concern this job
             raise CannotRead("no NVIDIA device is visible")
         self._nvml = nvml if nvml is not None else _import()
         self._answered: set[tuple[int, str]] = set()
@@ -64,6 +73,7 @@ class Gpus:
         if not self._visible:
             self.close()
             raise CannotRead("no NVIDIA device is visible")
+        self.pci_addresses = self._pci_addresses()
 
     def read(self) -> tuple[Gpu, ...]:
         devices = tuple(self._read(index) for index in self._visible)
@@ -100,6 +110,14 @@ class Gpus:
                 named = [i for i, uuid in enumerate(uuids) if uuid and uuid.startswith(word)]
                 chosen += named[:1] or [i for i, uuid in enumerate(uuids) if uuid is None]
         return [i for i in dict.fromkeys(chosen) if i < count]
+
+    def _pci_addresses(self) -> frozenset[PciAddress] | None:
+        nvml = self._nvml
+        try:
+            found = [nvml.nvmlDeviceGetPciInfo(nvml.nvmlDeviceGetHandleByIndex(index)) for index in self._visible]
+        except nvml.NVMLError:  # ``read`` reports a broken device
+            return None
+        return frozenset((info.domain, info.bus, info.device) for info in found)
 
     def _uuid(self, index: int) -> str | None:
         """Return None for a broken device, which may be the one that is meant."""

@@ -15,7 +15,7 @@ from queue import Empty, SimpleQueue
 from lmres.policy.schema import HealthPolicy
 from lmres.scout.health import kernel_log, rdma, rules
 from lmres.scout.health.probes import readers
-from lmres.scout.health.probes.gpus import BrokenDriver, Gpus
+from lmres.scout.health.probes.gpus import BrokenDriver, Gpus, are_all_hidden
 from lmres.scout.health.probes.site_command import SiteCommand
 from lmres.scout.health.rules import Reading
 
@@ -55,7 +55,7 @@ class Checks:
         self._log: readers.KernelLog | None = None
         self._first_ports: dict[str, rdma.Port] = {}
         self._active_ports: dict[str, rdma.Port] = {}
-        slow = {"disk": lambda: rules.disk_reading(readers.read_disk(host.folder)), "gpu": self._gpu}
+        slow = {"disk": self._disk, "gpu": self._gpu}
         self._slow = [_SlowCheck(check, read, self.timeout_s) for check, read in slow.items() if check in self._checks]
         if "network" in self._checks and any(readers.RDMA_DEVICES.glob("*")):
             self._slow.append(_SlowCheck(rdma.CHECK, self._ports, self.timeout_s))  # the firmware has the counters
@@ -116,7 +116,13 @@ class Checks:
     def _read_log(self) -> Reading:
         if self._log is None:
             self._log = readers.KernelLog()
-        return kernel_log.judge_lines(self._log.lines(), self._checks)
+        own_gpus = self._gpus.pci_addresses if self._gpus is not None else None
+        if are_all_hidden():
+            own_gpus = frozenset()
+        return kernel_log.judge_lines(self._log.lines(), self._checks, own_gpus)
+
+    def _disk(self) -> Reading:
+        return rules.disk_reading(readers.read_disk(self._host.folder), is_busy=self._host.is_busy())
 
     def _ports(self) -> Reading:
         ports = readers.read_ports()
