@@ -7,7 +7,8 @@ Ranks that never agreed are reported as not covered, and are never accused.
 *A difference that the program itself makes* is no corruption, and comparing stops. It is taken for the program's if
 
 - three or more replicas all differ from each other;
-- the same ranks differ in the same way when the same steps are repeated;
+- the same ranks differ in the same way when the same steps are repeated. If the training is not reproducible, so that
+  every rank has another digest than before, it is enough that the same ranks differ at the same step;
 - several shards differ from their replicas at the same time. A hardware fault on one rank stays in its shard. But a
   norm that each replica sums up in another order changes all shards;
 - in a replay, a rank still differs in the same part after its node was replaced.
@@ -340,7 +341,7 @@ class _StateCheck:
         groups = _groups(digests)
         all_differ = len(groups) > 2 and all(len(group) == 1 for group in groups) and NOT_FINITE not in digests.values()
         earlier = [found for found in (self._learned.questioned, self._learned.differed) if found is not None]
-        is_again = any((then.step, known) == (key.step, digests) for then, known in earlier)
+        is_again = any(then.step == key.step and _is_repeated(known, digests) for then, known in earlier)
         if (all_differ or is_again) and not self.were_equal:
             why = "all replicas differ from each other" if all_differ else "replicas differ in the same way as before"
             self._stop_comparing(f"at {key} {why}")
@@ -617,6 +618,16 @@ def _comparable(reported: Mapping[int, StateDigest]) -> dict[int, StateDigest]:
         rank: entry if entry.digest else replace(entry, digest=stored.get(entry.checksum, entry.checksum))
         for rank, entry in reported.items()
     }
+
+
+def _is_repeated(before: Mapping[int, str], now: Mapping[int, str]) -> bool:
+    """Return whether two attempts at one step show the same difference.
+
+    If only some ranks have another digest now, the training is reproducible, and those ranks compute unreliably.
+    """
+    if _groups(before) != _groups(now):
+        return False
+    return before == now or all(before[rank] != now[rank] for rank in now)
 
 
 def _same_layout(ranks: Iterable[int], reported: Mapping[int, StateDigest]) -> list[list[int]]:

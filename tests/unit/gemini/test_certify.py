@@ -191,6 +191,18 @@ def test_if_ranks_differ_in_the_same_way_again_the_program_causes_it() -> None:
     assert again.safe == key(2) and again.findings() == []
 
 
+@pytest.mark.parametrize(("digests", "is_fault"), [({0: "c", 1: "d"}, False), ({0: "a", 1: "d"}, True)])
+def test_a_training_that_is_not_reproducible_may_differ_again(digests: dict[int, str], is_fault: bool) -> None:
+    """As local SGD after a warm-up does on GPUs. If one rank repeats its result, the other one should too."""
+    first = Group(2)
+    first.step(1)
+    first.step(2, {0: "a", 1: "b"})
+    again = Group(2, base=Key(1, 0), before=first.certifier)
+    again.step(2, digests)
+    assert bool(again.findings()) == is_fault
+    assert (again.safe == key(2)) != is_fault
+
+
 def test_repeated_steps_show_who_was_wrong() -> None:
     group = Group(2, base=Key(1, 0), questioned=(Key(2, 0), {0: "d2", 1: "flipped"}))
     group.step(2)
