@@ -2,7 +2,8 @@
 
 It sends a byte to each watcher, several times a second, except while the watched process is stopped. It ends with that
 process, which closes the connections. A thread of the watched process could not do this: a call that holds Python's
-interpreter lock, such as ``pickle.load`` of a large file, would make the process look dead.
+interpreter lock, such as ``pickle.load`` of a large file, would make the process look dead. Nor
+is a process dead while gdb or py-spy holds it: the other replicas wait, as they would without lmres.
 
 It is started by path with ``python -I -S`` and imports only ``linux``, so it starts in a hundredth of a second.
 """
@@ -68,10 +69,10 @@ def _send_sign(watcher: socket.socket) -> bool:
 
 
 def _is_stopped(pid: int) -> bool:
-    """Return whether the process does not run because of a signal or a debugger."""
+    """Return whether a signal has stopped the process. One that a debugger holds (state ``t``) counts as running."""
     try:
         with open(f"/proc/{pid}/stat", "rb") as stat:
-            return stat.read().rpartition(b") ")[2][:1] in b"Tt"
+            return stat.read().rpartition(b") ")[2][:1] == b"T"
     except (FileNotFoundError, ProcessLookupError):  # it has just ended
         return True
 

@@ -13,6 +13,7 @@ If one of these threads fails, the workers are stopped and torch's main thread e
 import contextlib
 import functools
 import logging
+import math
 import os
 import subprocess
 import threading
@@ -92,13 +93,16 @@ class ControlLoop:
         me = make_member(options, connection, node_id=node_id, state_dir=state_dir, pulse_port=self._peers.port)
         settings = make_settings(options, policy, torchs, me=me, ends_store=connection.ends_store)
         agent = Agent(settings=settings, new_incarnation=new_incarnation, process_is_dead=process_is_dead)
+        # No other agent replaces the only node of a run, so its workers may train on while its agent is starved.
+        is_alone = options.max_nodes == 1 and connection.server is not None
+        fence_s = math.inf if is_alone else used.heartbeat.timeout_s
         context = self.context = AgentContext(
             run_id=options.run_id,
             policy=used,
             attach=policy is not None,
             agent=agent,
             events=events,
-            guardian=Guardian(token=token, timeout_s=used.heartbeat.timeout_s),
+            guardian=Guardian(token=token, timeout_s=fence_s),
             state_dir=state_dir,
             local_world_size=torchs.local_world_size,
             poke=life.poke,

@@ -1,10 +1,13 @@
 """The list of the living replicas stays right when processes, requests or the store fail."""
 
 import contextlib
+import ctypes
 import errno
 import os
 import queue
+import signal
 import socket
+import subprocess
 import sys
 import threading
 from dataclasses import replace
@@ -15,7 +18,7 @@ import pytest
 from lmres.drill.cluster import wait_until
 from lmres.errors import ConfigError, ExitCode, StoreLost, StoreUnavailable
 from lmres.quorum.epoch import joined
-from lmres.quorum.membership.heartbeat import Heartbeat, HeartbeatWatch
+from lmres.quorum.membership.heartbeat import Heartbeat, HeartbeatWatch, is_alive
 from lmres.quorum.membership.membership import Membership
 from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.records import Epoch, EpochMember
@@ -24,6 +27,8 @@ from tests.memory_store import MemoryStore
 from tests.messages import mentions
 
 HOST = "127.0.0.1"
+PTRACE_ATTACH = 16
+PTRACE_DETACH = 17
 
 
 def member(store: MemoryStore, me: EpochMember, rank: int = 0, **settings: Any) -> Membership:
@@ -223,3 +228,24 @@ def test_a_process_without_an_agent_ends_if_there_is_another_store(monkeypatch: 
     store.is_other = True
     MemoryStore.transact(store, Txn(success=(Put(key="/epoch", value="changed"),)), timeout_ms=1_000)
     assert codes.get(timeout=30) == ExitCode.INFRASTRUCTURE_LOST
+
+
+def test_a_process_that_a_debugger_holds_is_alive_but_a_stopped_one_is_not() -> None:
+    program = (
+        "import sys; from lmres.quorum.membership.heartbeat import Heartbeat;"
+        f"print(Heartbeat({HOST!r}).address, flush=True); sys.stdin.read()"
+    )
+    libc = ctypes.CDLL(None, use_errno=True)
+    with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as worker:
+        try:
+            assert worker.stdout is not None
+            address = worker.stdout.readline().decode().strip()
+            if libc.ptrace(PTRACE_ATTACH, worker.pid, None, None) != 0:
+                pytest.skip(f"ptrace is not permitted: {os.strerror(ctypes.get_errno())}")
+            os.waitpid(worker.pid, 0)
+            wait_until("a heartbeat of the debugged process", lambda: is_alive(address))
+            assert libc.ptrace(PTRACE_DETACH, worker.pid, None, None) == 0
+            worker.send_signal(signal.SIGSTOP)
+            wait_until("the silence of the stopped process", lambda: not is_alive(address))
+        finally:
+            worker.kill()
