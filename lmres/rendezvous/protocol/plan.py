@@ -105,7 +105,7 @@ class ActiveNode:
 class Quarantined:
     """A node that is out of use until it is readmitted. ``generation``: that of the plan that quarantined it.
 
-    ``is_reserve``: nothing but crashes and hangs speak against the node, so it still takes a slot that would stay empty.
+    ``is_reserve``: only crashes and hangs speak against the node, so it still takes a slot that would stay empty.
     """
 
     node_id: str
