@@ -13,6 +13,7 @@ from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.protocol.budget import memory_factor
 from lmres.gemini.protocol.inventory import Key
 from lmres.gemini.protocol.messages import SaveSnapshots, Seal
+from lmres.system.process_memory import segment_bytes
 from tests.contract.slow_vault_kit import (
     OWN,
     SIZE,
@@ -256,3 +257,13 @@ def test_slow_writes_take_the_memory_that_the_formula_says(stack: ExitStack, tmp
             until(lambda: node.status()["allocated_bytes"] >= expected, "the write has its copy")
         until(lambda step=step: [told for told in node.told("durable") if told["step"] == step], "the write ends")
     assert node.status()["allocated_bytes"] == expected
+
+
+def test_older_snapshots_make_room_when_the_workers_need_the_memory(stack: ExitStack, tmp_path: Path) -> None:
+    group, worker = started(stack, tmp_path, standbys=0, anchors=True)
+    node = group.nodes[0]
+    train(group, worker, 1, 2)
+    until(lambda: segment_bytes(node.vault.pid) >= 4 * SIZE, "the vault has four buffers")
+    (node.folder / "tight").touch()
+    until(lambda: segment_bytes(node.vault.pid) < 3 * SIZE, "the vault has freed two buffers")
+    train(group, worker, 3, 4, 5)

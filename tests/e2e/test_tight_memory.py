@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 from pathlib import Path
 from typing import Any
@@ -54,3 +55,12 @@ def test_a_program_that_can_not_be_replayed_keeps_no_older_states(tmp_path: Path
         os.kill(min(node.worker_pids(1)), signal.SIGKILL)
         run.assert_bitwise()
         assert not run.cluster.all_events("protection_off", adapter="vault", parts=["anchor"])
+
+
+def test_a_vault_leaves_the_memory_that_a_worker_has_needed_before(tmp_path: Path) -> None:
+    policy = "checkpoint: {memory_limit_fraction: 0.000001}\n"  # so that the log explains the limit
+    with running(tmp_path, "generating.py", "0", "300", nnodes="1:1", policy=policy, env={"STEP_S": "0.01"}) as run:
+        (node,) = run.cluster.form("a")
+        assert node.wait_exit() == 0
+        peak = re.search(r"beside the workers' peak, which takes (\d+)\.\d MiB more", node.log)
+        assert peak is not None and 100 < int(peak[1]) <= 320, node.log

@@ -12,6 +12,7 @@ def _raises_thrice(story: Story, node: str, *exception: str, step: int, **observ
     for _ in range(2):
         story.forms().raises(node, *exception, step=step).commits(**observed)
 
+
 ECC_ERROR = "CUDA error: uncorrectable ECC error encountered"
 
 
@@ -456,3 +457,14 @@ def test_state_is_restored_and_the_step_stays_too_large(golden: Golden) -> None:
     story.raises("b", *oom, step=7).holds("a", "0@7/1").holds("b", "1@7/1").commits()
     story.forms().raises("b", *oom, step=7).holds("a", "0@7/1").holds("b", "1@7/1").commits()
     story.forms().raises("b", *oom, step=7).holds("a", "0@7/1").holds("b", "1@7/1").commits()
+
+
+def test_kills_for_memory_are_the_same_failure_whatever_lmres_held(golden: Golden) -> None:
+    story = golden(started(checkpointing=True))
+    for held in (330, 170):
+        cause = story.cause(
+            "b", "out_of_memory", f"killed by the kernel (lmres held {held} MB)", exit_status=-9, step=7
+        )
+        plan = story.sees("b", cause, weight="primary").holds("a", "0@6/1").holds("b", "1@6/1").commits()
+        story.forms()
+    assert plan.streak.count == 2

@@ -24,7 +24,6 @@ import msgspec
 
 from lmres.gemini.memory import PartIndex, SegmentPool, host_room
 from lmres.gemini.protocol.limits import MemoryRoom
-from lmres.system.process_memory import below_peak_bytes
 from lmres.gemini.protocol.messages import VaultOptions
 from lmres.gemini.vault.copy_rate import CopyRate
 from lmres.gemini.vault.core import VaultCore
@@ -36,6 +35,7 @@ from lmres.gemini.wire.loop import EventLoop, Threads
 from lmres.system.auth import read_secret
 from lmres.system.daemon import MAX_LOG_LINE, begin, log
 from lmres.system.listen import listen_on
+from lmres.system.process_memory import below_peak_bytes
 
 _LEAVE_S = 2.0
 _ALONE_S = 4.0

@@ -25,9 +25,10 @@ class QuarantineHolds(Invariant):
         both = active & listed
         if both:
             self.fail(f"{plan.plan_id} has {sorted(both)} both active and put aside")
-        if "because there is no standby" in plan.reason and plan.action == "shrink" and plan.group is None:
-            if unused := self.oracle.read(plan).reserves - active:
-                self.fail(f"{plan.plan_id} shrinks the group although {sorted(unused)} could take a slot")
+        lacks_node = plan.action == "shrink" and plan.group is None and "without" in plan.reason
+        is_undone = "the larger group has failed" in plan.reason
+        if lacks_node and not is_undone and (unused := self.oracle.read(plan).reserves - active):
+            self.fail(f"{plan.plan_id} shrinks the group although {sorted(unused)} could take a slot")
 
     def _check_recall(self, plan: Plan, previous: Plan, item: Quarantined) -> None:
         read = self.oracle.read(plan)

@@ -2,6 +2,7 @@
 
 import itertools
 import json
+import logging
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -199,3 +200,19 @@ def test_later_evidence_reaches_the_record():
     agent = Agent().plan(made=30, restores=28).returns("exact", 28)
     agent.say("level_reached", level="exact", step=28, verified="batches").say("level_reached", level="state", step=29)
     assert [(record.level, record.verified) for record in agent.reports.records] == [("state", "batches")]
+
+
+def test_the_log_counts_a_recovery_from_the_failure_that_stopped_the_training(caplog, monkeypatch):
+    clock_ms = now_ms()
+    monkeypatch.setattr(recoveries, "now_ms", lambda: clock_ms)
+    caplog.set_level(logging.INFO, "lmres")
+    agent = Agent().say("first_step", step=1).plan(made=9, restores=8)
+    clock_ms += 30_000  # this attempt fails before its first step
+    agent.plan(made=8, restores=8)
+    clock_ms += 5_000
+    agent.returns("exact", 8).plan(made=20, restores=19)
+    clock_ms += 4_000
+    agent.returns("exact", 19)
+    first, second = (line for line in caplog.messages if line.startswith("recovered in"))
+    assert first.startswith("recovered in 35.00 s") and "after 2 attempts" in first
+    assert second.startswith("recovered in 4.00 s") and "attempts" not in second

@@ -26,7 +26,13 @@ from lmres.rendezvous.protocol.planner import network, numbers
 from lmres.rendezvous.protocol.planner.blame import FaultWitness
 from lmres.rendezvous.protocol.planner.fallback import is_refusal, is_unproved
 from lmres.rendezvous.protocol.planner.resume import Resume
-from lmres.rendezvous.protocol.planner.vacancies import SlotChanges, Vacancy, active_node, readmit_advice, to_be_replaced
+from lmres.rendezvous.protocol.planner.vacancies import (
+    SlotChanges,
+    Vacancy,
+    active_node,
+    readmit_advice,
+    to_be_replaced,
+)
 from lmres.rendezvous.protocol.records import Member
 from lmres.rendezvous.protocol.view import View
 from lmres.scout.failures import traits_of

@@ -23,7 +23,7 @@ _MAX_NAMED = 3
 class Vacancy:
     """A slot that its node can not keep (``hard``) or should not keep.
 
-    ``is_reserve``: the quarantine leaves the node a reserve. ``is_leaving``: the node still trains, but is about to end.
+    ``is_reserve``: the quarantine leaves the node a reserve. ``is_leaving``: the node trains, but is about to end.
     """
 
     node: ActiveNode
@@ -254,7 +254,9 @@ def readmit_advice(view: View) -> str:
         name = member.node_id
         reason = view.quarantine_reason(name)
         if reason is not None and name not in excluded:
-            clauses.append(f"; if {name} is fit to train, run 'lmres readmit {name}' (out of use: {plain_text(reason)})")
+            clauses.append(
+                f"; if {name} is fit to train, run 'lmres readmit {name}' (out of use: {plain_text(reason)})"
+            )
     return "".join(clauses[:_MAX_NAMED])
 
 
