@@ -8,7 +8,7 @@ import pytest
 from tests.e2e.cluster import wait_until
 from tests.e2e.running import running
 
-FALSE_WARNINGS = ("memory", "not compared", "not checked", "fault in", "not protected")
+HEALTHY_LINES = ("this agent is", "the run is protected", "the run has succeeded")
 
 
 @pytest.mark.parametrize("mode", ["restart", "quorum"])
@@ -20,8 +20,8 @@ def test_a_long_callback_causes_no_restart_and_no_warning(tmp_path: Path, mode: 
         run.reference = ("generating.py", "0")
         run.assert_bitwise()
         assert run.generation() == 1
-        lines = [line for node in nodes for line in node.log_lines() if "lmres" in line]
-        assert [line for line in lines if any(words in line for words in FALSE_WARNINGS)] == []
+        lines = [line for node in nodes for line in node.log_lines() if line.startswith(("[lmres", "lmres"))]
+        assert [line for line in lines if not any(words in line for words in HEALTHY_LINES)] == []
 
 
 def test_the_only_node_trains_on_while_its_agent_is_starved(tmp_path: Path) -> None:
