@@ -13,6 +13,8 @@ If one of these threads fails, the workers are stopped and torch's main thread e
 import contextlib
 import functools
 import logging
+import math
+import os
 import subprocess
 import threading
 import time
@@ -91,13 +93,16 @@ class ControlLoop:
         me = make_member(options, connection, node_id=node_id, state_dir=state_dir, pulse_port=self._peers.port)
         settings = make_settings(options, policy, torchs, me=me, ends_store=connection.ends_store)
         agent = Agent(settings=settings, new_incarnation=new_incarnation, process_is_dead=process_is_dead)
+        # No other agent replaces the only node of a run, so its workers may train on while its agent is starved.
+        is_alone = options.max_nodes == 1 and connection.server is not None
+        fence_s = math.inf if is_alone else used.heartbeat.timeout_s
         context = self.context = AgentContext(
             run_id=options.run_id,
             policy=used,
             attach=policy is not None,
             agent=agent,
             events=events,
-            guardian=Guardian(token=token, timeout_s=used.heartbeat.timeout_s),
+            guardian=Guardian(token=token, timeout_s=fence_s),
             state_dir=state_dir,
             local_world_size=torchs.local_world_size,
             poke=life.poke,
@@ -122,6 +127,7 @@ class ControlLoop:
             self._vault = VaultController(
                 context, on_event=self._on_vault_event, why_killed=workers.faults.why_killed, step=lambda: workers.step
             )
+        workers.faults.own_processes = self._own_processes
         self._detectors = Detectors(context, workers)
         self._port = MasterPort(options.ports)
         self._restarts_left: int | None = None
@@ -133,6 +139,14 @@ class ControlLoop:
         self._vault_plan: VaultPlan | None = None  # of the outcome's plan
         self._control = threading.Thread()
         self._is_unguarded, self._has_verdict = threading.Event(), threading.Event()
+
+    def _own_processes(self) -> dict[str, int | None]:
+        forks = self._readiness.forks
+        return {
+            "vault": self._vault.pid if self._vault is not None else None,
+            "agent": os.getpid(),
+            "warm workers": forks.pid if forks is not None else None,
+        }
 
     def start(self, on_round: Callable[[Outcome, Inputs], None]) -> None:
         """Start the parts and the threads. ``on_round`` is called in the control thread, after each round."""
