@@ -219,7 +219,7 @@ class Detection(Section):
 
     enabled: bool = setting(True, "Look for hangs, stragglers, corruption and unhealthy hosts.")
     hang_timeout_s: Annotated[float, Meta(ge=0.1, le=MAX_SECONDS)] | Auto = setting(
-        AUTO, "Time without progress that counts as a hang; auto: derived from the observed steps."
+        AUTO, "Time without progress that counts as a hang; auto: a minute if stuck, ten with signs of work."
     )
     straggler: Straggler = Straggler()
     corruption: Corruption = Corruption()
