@@ -6,9 +6,10 @@
   and backward, and ``before_step`` waits for the thread. Tensors on a device are copied through a separate stream, and
   only the device waits (``copy_cuda``).
 * A program may change its parameters at unexpected moments, so each copy is checked. The version counters of all
-  source tensors must be unchanged. In addition, the first copy, every 64th and one in each hour are compared with the
-  source byte by byte, since a change through ``.data`` changes no counter. A torn copy is reported and never used, and
-  all later copies are made at once. Only the program's thread can check: torch raises a counter *after* a change.
+  source tensors must be unchanged. A change through ``.data`` changes no counter, so values are compared too: a sample
+  of them for each copy on the host, and all of them for the first copy, every 64th and one in each hour. A torn copy is
+  reported and never used, and all later copies are made at once.
+  Only the program's thread can check: torch raises a counter *after* a change.
 * When the interpreter ends, it waits for the thread, since a thread that is stopped inside torch aborts the process.
 
 The thread also checks in the copy whether the parameters, and the rest of the shared part, are finite. If a replica on
@@ -30,6 +31,7 @@ import torch
 
 from lmres.adapters.capture import checksum
 from lmres.adapters.capture.copy_cuda import DeviceChecks, DeviceCopy
+from lmres.adapters.capture.fingerprint import sample_of, spread
 from lmres.adapters.capture.layout import Layout
 from lmres.adapters.capture.pins import Pins, Place, place_of
 from lmres.adapters.capture.state import CollectedState, Duties, Item, ItemCopy
@@ -255,6 +257,8 @@ class PendingCopy:
 
     def __post_init__(self) -> None:
         self._checksum = ""
+        self._sample: list[torch.Tensor] = []
+        self._values_at_start: object = None
         self._versions = _versions([item.tensor for item in self._items])
         self._thread: Future[None] | None = None
         self._hurry = threading.Event()
@@ -268,9 +272,20 @@ class PendingCopy:
         blocking = self._copier.blocking
         if blocking:
             self._copy_here()
+        else:
+            parameters = [item.tensor for item, _ in self._here if item.parameter and item.tensor.numel()]
+            self._sample = [bits(sample_of(each)) for each in spread(parameters)]
+            self._values_at_start = self._read_values()
         self._thread = self._copier.thread.submit(self._run, copies=not blocking)
         if blocking:
             self.before_step()
+
+    def _read_values(self) -> object:
+        """Return something that changes with the sources on the host. It is read before the thread starts, because a
+        comparison with the copy would miss a change that has come before the thread."""
+        if self._duties.full_check:
+            return checksum.on_host([item.tensor for item, _ in self._here])
+        return [each.tolist() for each in self._sample]
 
     def _copy_here(self) -> None:
         if self._duties.stores_shared:
@@ -316,6 +331,7 @@ class PendingCopy:
             self._error = problem
             self._torn = str(problem)
         self._items = ()  # the step may replace these tensors, and need their memory
+        self._sample = []
         self.blocking_s += time.perf_counter() - began
 
     def finish(self) -> CopyResult:
@@ -347,7 +363,11 @@ class PendingCopy:
         """Wait for the thread and the devices, and drop all references to the tensors."""
         self.join()
         self.finished = True
-        devices, self._items, self._here, self._devices = self._devices, (), [], []
+        devices = self._devices
+        self._devices = []
+        self._items = ()
+        self._here = []
+        self._sample = []
         try:
             for device in devices:
                 device.wait()
@@ -365,10 +385,11 @@ class PendingCopy:
         if versions != self._versions:
             moved = next(index for index, version in enumerate(versions) if version != self._versions[index])
             return f"'{self._items[moved].name}' changed during the copy, before the optimizer step"
-        if self._duties.full_check and self._error is None:
+        if self._values_at_start is not None and self._read_values() != self._values_at_start:
+            return f"a tensor {UNTRACKED}"
+        if self._duties.full_check and self._error is None:  # a change may have been undone again
             if not self._duties.stores_shared:
-                is_same = checksum.on_host([view for _, view in self._here]) == self._checksum
-                return "" if is_same else f"a tensor {UNTRACKED}"
+                return "" if self._checksum == self._values_at_start else f"a tensor {UNTRACKED}"
             for item, view in self._here:
                 if not torch.equal(bits(item.tensor), bits(view)):
                     return f"'{item.name}' {UNTRACKED}"

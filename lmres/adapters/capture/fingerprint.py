@@ -50,7 +50,7 @@ class Sample:
             kinds = [parameters] if beside is None else [parameters, buffers, others]
             self._places = [each for kind in kinds for each in spread(kind)]
             parts = [core(first_part(shards.get(id(t), t), "a parameter")) for _, _, t in self._places]
-            self._sources = [_sample_of(part) for part in parts]
+            self._sources = [sample_of(part) for part in parts]
             self._memory = [part.data_ptr() for part in parts]
             self._parts = parts
             sizes = [len(parameters), *(part.numel() for part in parts)]
@@ -142,10 +142,10 @@ def guess_trace(tensor: torch.Tensor, expected: bytes, on_wrong: Callable[[], ob
 def sampled(tensor: torch.Tensor) -> torch.Tensor:
     """Return the elements of a ``trace``, on the tensor's device."""
     with quiet():
-        return _sample_of(core(local(tensor, "a tensor")), MAX_TRACE_ELEMENTS).resolve_conj().contiguous()
+        return sample_of(core(local(tensor, "a tensor")), MAX_TRACE_ELEMENTS).resolve_conj().contiguous()
 
 
-def _sample_of(tensor: torch.Tensor, most: int = MAX_ELEMENTS) -> torch.Tensor:
+def sample_of(tensor: torch.Tensor, most: int = MAX_ELEMENTS) -> torch.Tensor:
     """Return a view of at most ``most`` elements, evenly spread."""
     if tensor.is_contiguous():
         tensor = tensor.view(-1)

@@ -121,6 +121,22 @@ def test_an_untracked_change_is_found_in_the_first_copy(slot: Slot, held: thread
     assert "not track" in pending.finish().torn
 
 
+def test_an_untracked_change_that_comes_before_the_thread_is_found(slot: Slot, held: threading.Event) -> None:
+    """As in a loop that clips its weights first. The copy then equals the source, but not the copies of other ranks."""
+    pending = slot.start()
+    slot.first().data[3, 3] += 1
+    held.set()
+    assert "not track" in pending.finish().torn
+
+
+def test_an_untracked_change_of_a_whole_parameter_is_found_in_any_copy(slot: Slot, held: threading.Event) -> None:
+    held.set()
+    assert not slot.start().finish().torn
+    pending = slot.start()
+    slot.first().data.mul_(0.5)
+    assert "not track" in pending.finish().torn
+
+
 def test_nan_values_do_not_count_as_changes(slot: Slot, held: threading.Event) -> None:
     slot.first().data[0, 0] = float("nan")
     held.set()
