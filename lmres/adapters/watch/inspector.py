@@ -20,7 +20,7 @@ from collections.abc import Callable
 from pathlib import Path
 from types import FrameType
 
-from lmres.link.stacks import (
+from lmres.scout.hangs.thread_stacks import (
     INSPECTOR_THREAD,
     MAX_FRAMES,
     MAX_THREADS,

@@ -15,8 +15,8 @@ from pathlib import Path
 
 import msgspec
 
-from lmres.link.stacks import INSPECTOR_THREAD, OMITTED_FRAMES, STACKS_FILE, WorkerStacks
 from lmres.rendezvous.workers.threads import read_status, thread_ids
+from lmres.scout.hangs.thread_stacks import INSPECTOR_THREAD, OMITTED_FRAMES, STACKS_FILE, WorkerStacks
 from lmres.system import linux
 
 MAX_WAIT_S = 0.5

@@ -14,8 +14,8 @@ from pathlib import Path
 
 import psutil
 
-from lmres.link.stacks import ThreadStack, WorkerStacks
 from lmres.scout.hangs.activity import ThreadSample, Wait, WorkerSample
+from lmres.scout.hangs.thread_stacks import ThreadStack, WorkerStacks
 from lmres.system import linux
 
 _MS_PER_TICK = 1000 // os.sysconf("SC_CLK_TCK")

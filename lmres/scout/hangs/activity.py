@@ -16,8 +16,8 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Literal
 
-from lmres.link.stacks import ThreadStack
 from lmres.scout.hangs import places
+from lmres.scout.hangs.thread_stacks import ThreadStack
 from lmres.system.stacks import OURS
 
 BUSY_PERCENT = 5

@@ -10,7 +10,6 @@ from typing import Any, cast
 
 import pytest
 
-from lmres.link.stacks import ThreadStack
 from lmres.policy.schema import Detection, Policy, Straggler
 from lmres.rendezvous.agent.detectors import hang_monitor, pause_inspector, watched_worker
 from lmres.rendezvous.agent.detectors.hang_monitor import MAX_REPORT_BYTES, HangMonitor
@@ -33,6 +32,7 @@ from lmres.scout.hangs.report import (
     Phase,
     RankPace,
 )
+from lmres.scout.hangs.thread_stacks import ThreadStack
 from lmres.scout.hangs.timeout import History
 from lmres.store.tcp import wire
 from tests.contract.agent_kit import context

@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import pytest
 
-from lmres.link.stacks import ThreadStack
 from lmres.scout.hangs.activity import Activity, ThreadSample, WorkerSample, sign_of_work
 from lmres.scout.hangs.places import ANY_LINE, checksums
+from lmres.scout.hangs.thread_stacks import ThreadStack
 
 READS_LOSS = ("train.py:7 main",)
 OTHER_BRANCH = ("train.py:9 main",)
