@@ -101,7 +101,9 @@ class LoopEnd:
             elif loop.has(line):
                 if not each.level:
                     self._on_header()
-                if each.deciding is None and not (each.level and loop.target):
+                # A loop that asks its iterator again has not taken the ``if done: break`` on its last line.
+                is_asking = loop.target is not None and frame.f_lasti in loop.gates
+                if (each.deciding is None or is_asking) and not (each.level and loop.target):
                     each.deciding = _at_header(frame, loop)
             else:
                 found = each.deciding or _by_handler(frame, loop, line)

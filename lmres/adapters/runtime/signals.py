@@ -117,6 +117,12 @@ class Signals:
         return bool(self._got)
 
     @property
+    def is_long_ago(self) -> bool:
+        """Whether this program has got only user signals, and has made many steps since the last one."""
+        is_old = self._session.step - self._got_at > FORGOTTEN_AFTER
+        return bool(self._got) and self._got <= set(USER_SIGNALS) and is_old and not self._is_stopped
+
+    @property
     def unseen(self) -> str:
         """The name of a signal whose handler has run without a holder, so that its changes are not known. Empty if none
         can still end the program."""
@@ -149,7 +155,7 @@ class Signals:
         if self._steps_since_word > FORGOTTEN_AFTER:
             self._cleared_word = self._word(DELIVERY_AT)
         if self.program is None or not self.program.is_protected:
-            if self._got and self._got <= set(USER_SIGNALS) and self._session.step - self._got_at > FORGOTTEN_AFTER:
+            if self.is_long_ago:
                 self.forget()
         elif threading.current_thread() is threading.main_thread() and self._session.attached:
             for number in _WATCHED:

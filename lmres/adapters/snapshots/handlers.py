@@ -47,6 +47,11 @@ class HandlerChanges:
     def is_training(self) -> bool:
         return self.is_protected and self._engine.phase == "live" and not self._engine.loops.has_left
 
+    @property
+    def has_seen_changes(self) -> bool:
+        """Whether a handler has ever changed a variable. If none has, its effect on the program is unknown."""
+        return bool(self._changes)
+
     def note_signal(self, frame: FrameType | None) -> None:
         self._signalled_at = self._engine.steps
         if self._flags is None and self.is_training and (found := self._walk(frame)) is not None:

@@ -60,7 +60,9 @@ class TrainingEnd:
         if signals is not None and ((flag := self._handlers.changed_flag(frame)) or signals.is_interrupted):
             has_changes, may_cut_rounds = bool(flag) or self._handlers.has_changes(frame), engine.loops.may_cut_rounds()
             is_cut = (has_changes or not signals.has_own) if may_cut_rounds else has_changes and not found.iterators
-            if is_cut or not found.is_counted:
+            # The program has long since dealt with a request such as "save now", and has trained on.
+            was_served = signals.is_long_ago and self._handlers.has_seen_changes and not has_changes
+            if is_cut or not (found.is_counted or was_served):
                 if checkpointer.saved_step != step:  # a capture that is under way may hold what follows from a flag
                     checkpointer.before_step([step])
                 signals.report_interruption()
