@@ -31,7 +31,7 @@ ODD_NUMBERS = (
 PAUSE_NOTICE = re.compile(r"rank (\d) has been paused for \d+ s at (.*?)\. It ")
 ORDINARY = re.compile(
     r"this agent is |the run is protected|the run has succeeded|long wait for other ranks|.* before its first step;"
-    r"|.* has been exiting for|.*straggler"
+    r"|.* has received SIGUSR2|.* has been exiting for|.*straggler"
 )
 """Everything else that lmres logs counts as a warning."""
 
@@ -131,3 +131,18 @@ def test_a_new_shape_is_compiled_inside_the_backward(tmp_path, mode):
 @pytest.mark.parametrize("oddities", ODD_NUMBERS)
 def test_odd_but_valid_numbers(tmp_path, oddities, mode):
     assert_unharmed(tmp_path, "healthy/odd_numbers.py", "FOLDER", *oddities.split(), mode=mode)
+
+
+@pytest.mark.parametrize(
+    ("name", "mode"),
+    [
+        ("uneven_inputs", "restart"),
+        ("renormalized_embedding", "restart"),
+        ("renormalized_embedding", "quorum"),
+        ("clipped_first", "restart"),
+        ("checkpoint_on_demand", "restart"),
+        ("early_stop_after_a_signal", "restart"),
+    ],
+)
+def test_an_unusual_program(tmp_path, name, mode):
+    assert_unharmed(tmp_path, "healthy/unusual.py", "FOLDER", name, mode=mode)

@@ -45,6 +45,11 @@ class Ddp(Framework):
     def manages(self, module: Module) -> bool:
         return isinstance(module, DistributedDataParallel)
 
+    def why_replicas_differ(self, module: Module) -> str:
+        if module._join_config.enable:
+            return "with DDP's join(), its ranks may make different numbers of steps"
+        return ""
+
     def internals(self, module: Module) -> object:
         for _, state in module._comm_hooks:
             if state is not None and not isinstance(state, torch.distributed.ProcessGroup):

@@ -108,6 +108,11 @@ class ReplicaEngine:
         """Whether snapshots can be taken."""
         return self._engine.is_protected
 
+    @property
+    def may_differ(self) -> bool:
+        """Whether the program itself lets its replicas differ, so that their states must not be compared."""
+        return bool(self._parts.checkpointer.divergence.reason)
+
     def call_site(self) -> str:
         """Return the calls from the program's own code to here, without those of lmres."""
         stack = [each for each in traceback.walk_stack(None) if not module_of(each[0]).startswith("lmres.")]

@@ -27,6 +27,7 @@ from lmres.adapters.runtime.profiling import profiled
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.snapshots.background import BackgroundWork
 from lmres.adapters.snapshots.contents import Gradients, ProgramContents
+from lmres.adapters.snapshots.divergence import Divergence
 from lmres.adapters.snapshots.own_checkpoint import OwnCheckpoints, step_of_optimizers
 from lmres.adapters.snapshots.pause import CanNotSave, WorkerPause
 from lmres.adapters.snapshots.replays import ReplayRunner
@@ -73,8 +74,9 @@ class Checkpointer(ReleasedCheckpointer):
         self._schedule = SnapshotSchedule(settings, vault, on_intervals=self.replays.set_intervals)
         self._collector = Collector()
         self.numbers = numbers = NumberWatch(engine, settings, report, on_masks=self._collector.forget)
+        self.divergence = Divergence(engine.objects.roots, self._report_divergence)
         self._writer = SnapshotWriter(
-            engine, vault, report, self._schedule, hashes, numbers, topology=settings.topology
+            engine, vault, report, self._schedule, hashes, numbers, self.divergence, topology=settings.topology
         )
         self._pause = WorkerPause(report, round_s=lambda: vault.round_s)
         self._gradients = Gradients(engine)
@@ -187,6 +189,8 @@ class Checkpointer(ReleasedCheckpointer):
             self._guarded(lambda: self._proof.note_batch(engine.steps + 1, hash_of_batch(arguments)))
         if player is not None:
             self._schedule.meter.replay_s += self.replays.at_forward(player, arguments)
+        if self.divergence.is_observing:
+            self._guarded(self.divergence.before_forward)
 
     def at_work(self) -> None:
         """Seal a capture whose copy has ended, unless a forward or a backward of this step may still withdraw it."""
@@ -202,6 +206,8 @@ class Checkpointer(ReleasedCheckpointer):
     def at_backward(self, tensors: Sequence[torch.Tensor], *, is_of_loss: bool) -> None:
         """Handle the beginning of a backward from these tensors. ``is_of_loss``: it adds to the gradients."""
         self.at_work()
+        if self.divergence.is_observing:
+            self._guarded(self.divergence.before_backward)
         if is_of_loss and self._engine.phase == "live" and not graphs.is_recording():
             self._watch(lambda: self.numbers.at_backward(tensors))
         if self._engine.steps < self._hashes.until and not graphs.is_recording():
@@ -254,6 +260,9 @@ class Checkpointer(ReleasedCheckpointer):
         if self._engine.is_protected and self._engine.phase == "live" and self._engine.outside():
             self._watch(self.numbers.before_save)
 
+    def _report_divergence(self, reason: str) -> None:
+        self._report.compared(f"the program lets its replicas differ: {reason}", armed=False)
+
     def _watch(self, work: Callable[[], None]) -> None:
         self._guarded(work)
         found = self.numbers.take_found()
@@ -264,6 +273,7 @@ class Checkpointer(ReleasedCheckpointer):
     def forget(self) -> None:
         """Drop references to the program's objects: it has a new model, and may have dropped another."""
         self.numbers.note_new_model()
+        self.divergence.note_new_model()
         self._contents.forget()
         self._collector.forget()
         self._guarded(self._contents.structure.look)

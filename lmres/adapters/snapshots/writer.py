@@ -17,9 +17,11 @@ from lmres.adapters.capture.layout import Layout, equals, plan_layout
 from lmres.adapters.capture.state import CollectedState
 from lmres.adapters.numbers.watch import NumberWatch, Verdict
 from lmres.adapters.program.engine import ProgramEngine
+from lmres.adapters.proof import ranks
 from lmres.adapters.proof.step_hashes import StepHashes
 from lmres.adapters.replay import machine
 from lmres.adapters.runtime.reporter import Reporter
+from lmres.adapters.snapshots.divergence import Divergence
 from lmres.adapters.snapshots.schedule import SnapshotSchedule
 from lmres.adapters.spi.registry import PLAIN, framework_of, remarks
 from lmres.gemini.client.mapped import Grant
@@ -106,6 +108,7 @@ class SnapshotWriter:
         schedule: SnapshotSchedule,
         hashes: StepHashes,
         numbers: NumberWatch,
+        divergence: Divergence,
         *,
         topology: str,
     ) -> None:
@@ -114,6 +117,7 @@ class SnapshotWriter:
         """The last step that has no snapshot because its parameters are not finite."""
         self._engine, self.vault, self._report = engine, vault, report
         self._schedule, self._hashes, self._numbers, self._topology = schedule, hashes, numbers, topology
+        self._divergence = divergence
         self._reservation = _Reservation()
         self._capture: _Capture | None = None
         self._sealed: deque[int] = deque(maxlen=MAX_SEALED)
@@ -146,7 +150,14 @@ class SnapshotWriter:
             names = {item for _, item in state.meta["extra_tensors"]}
             on_device = (item for item in state.own if item.tensor.is_cuda or item.parts)
             varying = sum(item.tensor.nbytes for item in on_device if item.name in names)
-            self.reserve(layout.shared_bytes, layout.own_bytes, equals(state, machine.kind()), varying_bytes=varying)
+            self.reserve(layout.shared_bytes, layout.own_bytes, self._replica_kind(state), varying_bytes=varying)
+
+    def _replica_kind(self, state: CollectedState) -> str:
+        """Return a text that is equal on the ranks whose states must be equal. Only those are compared."""
+        self._divergence.check_frameworks()
+        if self._divergence.reason:
+            return equals(state, f"{machine.kind()} rank {ranks.own()}")
+        return equals(state, machine.kind())
 
     # -- a capture begins
 
@@ -183,7 +194,7 @@ class SnapshotWriter:
         self._schedule.began(step, modules=sum(1 for root in roots for _ in root.modules()))
         blocked_s = time.perf_counter() - began_s
         self._hashes.follow(step)
-        kind = equals(state, machine.kind())
+        kind = self._replica_kind(state)
         copy = self.copier.start(
             state,
             layout,

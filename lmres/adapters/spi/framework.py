@@ -136,6 +136,10 @@ class Framework(ReleasedFramework):
         """Return whether this framework wraps the module, or shards its parameters."""
         return False
 
+    def why_replicas_differ(self, module: Module) -> str:
+        """Return why the replicas of a managed module may differ at the same step. Empty if they must be equal."""
+        return ""
+
     # -- steps ---------------------------------------------------------------------------------------------------------
 
     def install(self, engine: Engine, forwards: Forwards) -> None:

@@ -286,6 +286,8 @@ class CorruptionSearch:
             self._pace.compared_s.append(time.perf_counter() - began_s)
 
     def _state(self, step: int) -> _Check:
+        if self._engine.may_differ and self._averaged is None:
+            return _Check()
         try:
             if self._averaged is not None:
                 layout, digest = digest_state(self._averaged(), ())

@@ -1,0 +1,94 @@
+"""Healthy DDP programs that do something unusual: ``unusual.py FOLDER NAME``. Each is a function below."""
+
+import os
+import signal
+import sys
+from pathlib import Path
+
+sys.path.insert(0, os.path.join(os.path.dirname(__file__), "..", "state"))
+
+import torch
+import torch.distributed as dist
+from common import finish, pace
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+FOLDER = Path(sys.argv[1])
+wants_checkpoint = False
+
+
+def train_step(model, optimizer, x, step):
+    (model(x) - 1).square().mean().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+    pace(step)
+
+
+def build(net, rate=0.05):
+    model = DistributedDataParallel(net)
+    torch.manual_seed(dist.get_rank())
+    return model, torch.optim.SGD(model.parameters(), lr=rate)
+
+
+def uneven_inputs():
+    """The ranks make different numbers of steps in each epoch."""
+    model, optimizer = build(nn.Linear(8, 1))
+    step = 0
+    for _ in range(4):
+        with model.join():
+            for _ in range(20 + 7 * dist.get_rank()):
+                step += 1
+                train_step(model, optimizer, torch.randn(4, 8), step)
+    return model, optimizer
+
+
+def renormalized_embedding():
+    """Each rank renormalizes the rows that it looks up, so the replicas drift apart once the rows have grown."""
+    embedding = nn.Embedding(50, 1, max_norm=0.5)
+    nn.init.zeros_(embedding.weight)
+    model, optimizer = build(embedding, rate=0.15)
+    for step in range(1, 150):
+        train_step(model, optimizer, torch.randint(50, (16,)), step)
+    return model, optimizer
+
+
+def clipped_first():
+    """The loop begins with a change of the weights that torch does not track, as in a Wasserstein GAN."""
+    model, optimizer = build(nn.Sequential(nn.Linear(8, 512), nn.Linear(512, 512)))
+    for step in range(1, 80):
+        for parameter in model.parameters():
+            parameter.data.clamp_(-0.01, 0.01)
+        train_step(model, optimizer, torch.randn(4, 8), step)
+    return model, optimizer
+
+
+def request_checkpoint(*_):
+    global wants_checkpoint
+    wants_checkpoint = True
+
+
+def checkpoint_on_demand(last_step=1000):
+    """A signal asks for a checkpoint. The loop ends much later, and its last line is a ``break``."""
+    global wants_checkpoint
+    model, optimizer = build(nn.Linear(8, 1))
+    signal.signal(signal.SIGUSR2, request_checkpoint)
+    for step in range(1, 160):
+        train_step(model, optimizer, torch.randn(4, 8), step)
+        if (step, dist.get_rank()) == (10, 0):
+            os.kill(os.getpid(), signal.SIGUSR2)
+        if wants_checkpoint:
+            wants_checkpoint = False
+            (FOLDER / "checkpoint").write_text("saved")
+        if step == last_step: break  # fmt: skip  # noqa: E701
+    return model, optimizer
+
+
+def early_stop_after_a_signal():
+    return checkpoint_on_demand(last_step=155)
+
+
+dist.init_process_group("gloo")
+torch.manual_seed(0)
+trained = globals()[sys.argv[2]]()
+dist.barrier()
+finish(*trained)
