@@ -25,7 +25,9 @@ class QuarantineHolds(Invariant):
         both = active & listed
         if both:
             self.fail(f"{plan.plan_id} has {sorted(both)} both active and put aside")
-        lacks_node = plan.action == "shrink" and plan.group is None and "without" in plan.reason
+        # A replica that is asked to leave does so first. A reserve takes its slot with the next plan.
+        is_of_replica = plan.group is not None or plan.reason.startswith("replica ")
+        lacks_node = plan.action == "shrink" and not is_of_replica and "without" in plan.reason
         is_undone = "the larger group has failed" in plan.reason
         if lacks_node and not is_undone and (unused := self.oracle.read(plan).reserves - active):
             self.fail(f"{plan.plan_id} shrinks the group although {sorted(unused)} could take a slot")
