@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
     from lmres.adapters.session import Session
 
-__version__ = "0.7.0"
+__version__ = "0.8.0"
 __all__ = ["__version__", "enable", "session"]
 
 
