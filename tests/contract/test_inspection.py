@@ -89,7 +89,7 @@ def test_inspections_of_busy_threads_neither_crash_nor_deadlock(version, inspect
     except environments.Missing as missing:
         pytest.skip(str(missing))
     with inspected("busy_threads", python) as (child, reader):
-        until(lambda: len(until(reader.inspect, "the stacks").others) >= 2, "the threads have started")
+        until(lambda: " busy " in " ".join(until(reader.inspect, "the stacks").main.frames), "all threads are busy")
         positions = set()
         for number in range(inspections):
             stacks = reader.inspect(BOUND_S)

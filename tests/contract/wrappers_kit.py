@@ -40,9 +40,10 @@ SMALL_TORCH = {
     "cuda/graphs.py": "",
     "distributed/__init__.py": "def is_available(): return False\n",
     "nn/modules/module.py": "def register_module_parameter_registration_hook(hook): pass\n",
+    "compiler.py": "def is_compiling(): return False\n",
     "optim/optimizer.py": (
-        "class Optimizer: pass\nhooks = []\nregister_optimizer_step_post_hook = hooks.append\n"
-        "def step():\n    for hook in hooks: hook(None, (), {})\n"
+        "class Optimizer:\n    profile_hook_step = staticmethod(lambda step: step)\n"
+        "def step():\n    Optimizer.profile_hook_step(lambda optimizer: None)(None)\n"
     ),
 }
 """What attaching uses of torch if no state is captured. The end-to-end tests use the real one."""
