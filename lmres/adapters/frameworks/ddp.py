@@ -48,6 +48,9 @@ class Ddp(Framework):
     def why_replicas_differ(self, module: Module) -> str:
         if module._join_config.enable:
             return "with DDP's join(), its ranks may make different numbers of steps"
+        trained = sum(parameter.requires_grad for parameter in module._module_parameters)
+        if hasattr(module, "reducer") and trained > len(module.reducer.get_backward_stats()):
+            return "it trains parameters that were frozen when DDP wrapped the model, whose gradients are not averaged"
         return ""
 
     def internals(self, module: Module) -> object:

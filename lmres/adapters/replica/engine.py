@@ -111,7 +111,14 @@ class ReplicaEngine:
     @property
     def may_differ(self) -> bool:
         """Whether the program itself lets its replicas differ, so that their states must not be compared."""
-        return bool(self._parts.checkpointer.divergence.reason)
+        divergence = self._parts.checkpointer.divergence
+        divergence.check_frameworks()
+        return bool(divergence.reason)
+
+    @property
+    def program_writes(self) -> int:
+        """How often the program has rewritten its parameters outside of its optimizers."""
+        return self._parts.checkpointer.divergence.writes.count()
 
     def call_site(self) -> str:
         """Return the calls from the program's own code to here, without those of lmres."""

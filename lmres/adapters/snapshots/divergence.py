@@ -3,8 +3,13 @@
 Replicas are equal after each step only if all of them make the same steps, and if only the optimizer, whose gradients
 are averaged, changes their parameters. A program that breaks this may keep its replicas equal for a long time, so
 waiting for the first difference would take a healthy run for a corrupt one.
+
+``Divergence`` finds lasting reasons, with which replicas are not compared at all. ``ProgramWrites`` counts occasions on
+which the program rewrites its model, such as an evaluation with averaged weights. The replicas are still compared then,
+but a difference that first appears after such a write is the program's.
 """
 
+import operator
 from collections.abc import Callable, Sequence
 
 import torch
@@ -14,6 +19,62 @@ from lmres.adapters.spi.registry import managed
 
 OBSERVED_STEPS = 3
 """The forwards of a process's first steps are observed. Some modules initialize themselves in the very first one."""
+MAX_WATCHED = 64
+LEAST_WRITTEN = 2
+"""Only a write to this many parameters counts. It is typical of a fault that a single tensor differs."""
+
+
+class ProgramWrites:
+    """Counts the steps before which the program has changed several trained parameters outside of its optimizers.
+
+    It reads the version counters of some parameters, which torch raises with each in-place operation.
+
+    Args:
+        roots: The program's outermost modules. The sequence changes with them.
+    """
+
+    def __init__(self, roots: Sequence[torch.nn.Module]) -> None:
+        self._roots = roots
+        self._count = 0
+        self._watched: list[torch.Tensor] | None = None
+        self._versions: list[int] | None = None
+
+    def forget(self) -> None:
+        """Release the parameters, because the program has a new model or has dropped one."""
+        self._count = self.count()
+        self._watched = None
+        self._versions = None
+
+    @property
+    def has_parameters(self) -> bool:
+        """Whether ``watch`` was called for the present model."""
+        return self._watched is not None
+
+    def after_update(self) -> None:
+        """Call this after each step of an optimizer."""
+        self._versions = _versions(self._watched or ())
+
+    def before_update(self) -> None:
+        """Call this before each step of an optimizer."""
+        self._count = self.count()
+        self._versions = None
+
+    def count(self) -> int:
+        """Return the number of writes so far, including one since the last update."""
+        before = self._versions
+        if before is None:
+            return self._count
+        written = sum(map(operator.ne, before, _versions(self._watched or ())))
+        return self._count + 1 if written >= LEAST_WRITTEN else self._count
+
+    def watch(self, optimizer: torch.optim.Optimizer) -> None:
+        """Choose some of the model's parameters that the optimizer updates itself. A framework whose optimizer has
+        copies of them writes the originals after each step."""
+        held = {id(tensor) for group in optimizer.param_groups for tensor in group["params"]}
+        modules = (module for root in self._roots for _, module in walk(root))
+        found = {id(each): each for module in modules for each in module._parameters.values() if id(each) in held}
+        plain = [each for each in found.values() if type(each) is torch.nn.Parameter and not each.is_inference()]
+        self._watched = plain[:: len(plain) // MAX_WATCHED + 1]
 
 
 class Divergence:
@@ -25,10 +86,12 @@ class Divergence:
 
     Attributes:
         reason: Why replicas may differ. Empty while no reason is known.
+        writes: The program's writes to its parameters.
     """
 
     def __init__(self, roots: Sequence[torch.nn.Module], on_found: Callable[[str], None]) -> None:
         self.reason = ""
+        self.writes = ProgramWrites(roots)
         self._roots = roots
         self._on_found = on_found
         self._steps_left = OBSERVED_STEPS
@@ -40,6 +103,7 @@ class Divergence:
         return self._steps_left > 0 and not self.reason
 
     def note_new_model(self) -> None:
+        self.writes.forget()
         self._steps_left = OBSERVED_STEPS
         self._versions = None
         self._always_written = None
@@ -75,10 +139,15 @@ class Divergence:
 
     def _read_versions(self) -> dict[str, int]:
         """Return the version counters of the parameters. Those of sharded ones also change when they are gathered."""
-        versions = {}
+        parameters = {}
         for root in self._roots:
             for prefix, module in walk(root):
                 for name, parameter in module._parameters.items():
                     if type(parameter) is torch.nn.Parameter and not parameter.is_inference():
-                        versions[f"{prefix}{name}"] = parameter._version
-        return versions
+                        parameters[f"{prefix}{name}"] = parameter
+        return dict(zip(parameters, _versions(list(parameters.values())), strict=True))
+
+
+def _versions(tensors: Sequence[torch.Tensor]) -> list[int]:
+    with torch._C.DisableTorchFunction():  # a function mode of the program must not see this
+        return [tensor._version for tensor in tensors]

@@ -66,6 +66,7 @@ class _Capture:
     copy: PendingCopy
     blocked_s: float
     guesses: Sequence[Guess]
+    program_writes: int
     is_withdrawn: bool = False
 
 
@@ -203,7 +204,7 @@ class SnapshotWriter:
             stores_shared=grant.stores_shared,
             wants_checksum=grant.wants_checksum,
         )
-        self._capture = _Capture(grant, step, layout, kind, copy, blocked_s, guesses)
+        self._capture = _Capture(grant, step, layout, kind, copy, blocked_s, guesses, self._divergence.writes.count())
         return True
 
     def _await_grant(self, step: int) -> Grant | None:
@@ -261,6 +262,7 @@ class SnapshotWriter:
             finite=True,
             all_finite=copied.all_finite or numbers.has_accepted_values,
             layout=capture.equals,
+            program_writes=capture.program_writes,
             topology=self._topology,
             blocking_ms=blocking_ms,
             checksum=copied.checksum,

@@ -176,6 +176,7 @@ class Seal(VaultMessage):
     ``finite``: the parameters are. ``all_finite``: the whole shared part is. ``layout``: only ranks with the same text
     can be replicas. ``topology``: empty for that of the assignment. ``blocking_ms``: how long the program has waited
     for the capture. ``checksum``: of the shared part, if the grant wants it. ``is_calm``: see ``calm``.
+    ``program_writes``: see ``StateDigest``.
     """
 
     step: Count
@@ -189,6 +190,7 @@ class Seal(VaultMessage):
     checksum: str = ""
     number: Count = 0
     is_calm: bool = True
+    program_writes: Count = 0
 
 
 class Discard(VaultMessage):

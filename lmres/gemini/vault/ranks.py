@@ -333,4 +333,10 @@ class LocalRank:
 
 def _print(message: messages.Seal, digest: str) -> StateDigest:
     finite = message.finite and message.all_finite
-    return StateDigest(layout=message.layout, digest=digest, finite=finite, checksum=message.checksum)
+    return StateDigest(
+        layout=message.layout,
+        digest=digest,
+        finite=finite,
+        checksum=message.checksum,
+        program_writes=message.program_writes,
+    )

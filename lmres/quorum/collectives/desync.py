@@ -141,4 +141,6 @@ class DesyncWatch:
         unfinished = [units for units in self._replicas.units if units.finished < units.begun]
         shapes = [f"{str(t.dtype).removeprefix('torch.')}{list(t.shape)}" for u in unfinished for t in u.writes[:1]]
         text = f"{name} ({', '.join(shapes)})" if shapes else name
+        if unfinished and unfinished[0].group > 0:
+            text += f" of process group {unfinished[0].group}"
         return LanePosition(tuple(units.begun for units in self._replicas.units), text if unfinished else "")

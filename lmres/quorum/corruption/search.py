@@ -16,7 +16,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any, Literal, NamedTuple
 
@@ -61,12 +61,14 @@ class _Row(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class _Check:
-    """One digest of this rank. ``what``: the replayed part as ``Replayed`` names it, empty for the state."""
+    """One digest of this rank. ``what``: the replayed part as ``Replayed`` names it, empty for the state.
+    ``program_writes``: see ``ReplicaEngine``."""
 
     step: int = 0
     what: str = ""
     kind: int = 0
     digest: int = 0
+    program_writes: int = field(default=0, compare=False, repr=False)
 
     @property
     def subject(self) -> str:
@@ -234,6 +236,7 @@ class CorruptionSearch:
         self._compared_step = 0
         """The newest step for which any rank of the lane has sent its digests."""
         self._agreed_step: int | None = None
+        self._writes_when_equal = 0
         self._wait_s = WAIT_S
         self._states: deque[_Check] = deque(maxlen=FEW_DIGESTS)
         self._replayed: Replayed | None = None
@@ -277,13 +280,17 @@ class CorruptionSearch:
         checks = (self._state(step), self._replay()) if is_able else (_Check(), _Check())
         can_go_back = 0 <= engine.saved_step <= (self._agreed_step or 0)
         row = _Row(step, *self._pace.wanted(step, began_s, engine.snapshot_interval), can_go_back)
-        ballots = (Ballot(c.kind, c.digest, c.subject in self._equal, self._removals.excuse(c)) for c in checks)
+        ballots = (Ballot(c.kind, c.digest, c.subject in self._equal, self._is_excused(c)) for c in checks)
         self._exchange.start([*row, *itertools.chain(*ballots)])
         self._open, self._compared_step = checks, step
         is_in_time = self._finish(wait_s)
         self._wait_s = WAIT_S if is_in_time else self._wait_s / 2  # the program may keep its ranks apart each time
         if is_able and len(self._states) > 1:  # the first one also loads code and connects
             self._pace.compared_s.append(time.perf_counter() - began_s)
+
+    def _is_excused(self, check: _Check) -> bool:
+        """Return whether the program is the cause if this rank differs from the others."""
+        return self._removals.excuse(check) or check.program_writes > self._writes_when_equal
 
     def _state(self, step: int) -> _Check:
         if self._engine.may_differ and self._averaged is None:
@@ -300,7 +307,8 @@ class CorruptionSearch:
             return _Check()
         # Ranks that have finished other collectives are at another place of the program.
         kind = step, [units.finished for units in self._replicas.units], layout
-        self._states.append(_Check(step, "", _number(kind), _number(digest)))
+        writes = self._engine.program_writes if self._averaged is None else 0  # an average is such a write
+        self._states.append(_Check(step, "", _number(kind), _number(digest), writes))
         return self._states[-1]
 
     def _note_replay(self, **fields: Any) -> None:
@@ -342,6 +350,7 @@ class CorruptionSearch:
             self._reported -= {(subject, "program"), (subject, "differs")}
             if not check.what:
                 self._agreed_step = step
+                self._writes_when_equal = check.program_writes
                 if self._is_news(subject, "armed"):
                     self._report.compared("the state is compared with that of the other replicas", armed=True)
             if self._removals.clear(check):

@@ -3,6 +3,7 @@
 A check has a *subject*: the state, or one part of the model that is replayed. A difference is taken for the program's
 own, and has no effect, if
 
+- the program has rewritten the parameters of the rank since the replicas were last equal;
 - three or more replicas all differ from each other;
 - no majority exists, and the replicas have never agreed on the subject;
 - a rank differs again although it was removed for that, and its node cannot be the cause (``RankRemoval``).
@@ -21,7 +22,8 @@ STATE_SHARE, REPLAY_SHARE = 0.5, 0.25
 
 class Ballot(NamedTuple):
     """What one rank has found. Only ballots of the same ``kind`` are compared; 0: this rank has nothing to compare.
-    ``was_equal``: this process has seen the replicas agree on the subject. ``is_excused``: see ``RankRemoval``."""
+    ``was_equal``: this process has seen the replicas agree on the subject.
+    ``is_excused``: if this rank differs, the program is the cause."""
 
     kind: int = 0
     digest: int = 0

@@ -62,6 +62,33 @@ def clipped_first():
     return model, optimizer
 
 
+def unfrozen_below_ddp():
+    """DDP does not average the gradients of the layer that was frozen when it wrapped the model."""
+    net = nn.Sequential(nn.Linear(8, 8).requires_grad_(False), nn.Linear(8, 1))
+    model, optimizer = build(net)
+    for step in range(1, 150):
+        net[0].requires_grad_(step >= 100)
+        train_step(model, optimizer, torch.randn(4, 8), step)
+    return model, optimizer
+
+
+@torch.no_grad()
+def evaluate_scaled_weights(model):
+    for factor in (1.1, 1 / 1.1):
+        for parameter in model.parameters():
+            parameter.mul_(factor)
+
+
+def swapped_on_one_rank():
+    """Rank 0 moves its weights for an evaluation and moves them back, which leaves rounding errors."""
+    model, optimizer = build(nn.Sequential(nn.Linear(8, 8), nn.Linear(8, 1)))
+    for step in range(1, 150):
+        train_step(model, optimizer, torch.randn(4, 8), step)
+        if (step, dist.get_rank()) == (100, 0):
+            evaluate_scaled_weights(model)
+    return model, optimizer
+
+
 def request_checkpoint(*_):
     global wants_checkpoint
     wants_checkpoint = True
