@@ -10,7 +10,7 @@ but a difference that first appears after such a write is the program's.
 """
 
 import operator
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 import torch
 
@@ -30,10 +30,10 @@ class ProgramWrites:
     It reads the version counters of some parameters, which torch raises with each in-place operation.
 
     Args:
-        roots: The program's outermost modules. The sequence changes with them.
+        roots: The program's outermost modules. It is read again each time, and follows the program.
     """
 
-    def __init__(self, roots: Sequence[torch.nn.Module]) -> None:
+    def __init__(self, roots: Iterable[torch.nn.Module]) -> None:
         self._roots = roots
         self._count = 0
         self._watched: list[torch.Tensor] | None = None
@@ -81,7 +81,7 @@ class Divergence:
     """Observes the program's models for reasons why its replicas may differ.
 
     Args:
-        roots: The program's outermost modules. The sequence changes with them.
+        roots: The program's outermost modules. It is read again each time, and follows the program.
         on_found: Called once, with the reason.
 
     Attributes:
@@ -89,7 +89,7 @@ class Divergence:
         writes: The program's writes to its parameters.
     """
 
-    def __init__(self, roots: Sequence[torch.nn.Module], on_found: Callable[[str], None]) -> None:
+    def __init__(self, roots: Iterable[torch.nn.Module], on_found: Callable[[str], None]) -> None:
         self.reason = ""
         self.writes = ProgramWrites(roots)
         self._roots = roots
