@@ -100,8 +100,7 @@ def assert_unharmed(tmp_path: Path, *program: str, mode: str = "restart") -> lis
 def test_a_pause_of_one_kind_in_each_phase(tmp_path, kind):
     pauses = [f"{kind}:{phase}:{ranks}" for phase in PHASES for ranks in RANKS]
     notices = assert_unharmed(tmp_path, "healthy/pauses.py", "FOLDER", "cpu", *pauses)
-    rank, line = notices[0]
-    assert rank == "1"
+    line = next(line for rank, line in notices if rank == "1")
     assert kind == "native" or re.search(r"pauses\.py:\d+ ", line)
 
 
@@ -143,6 +142,10 @@ def test_odd_but_valid_numbers(tmp_path, oddities, mode):
         ("unfrozen_below_ddp", "quorum"),
         ("swapped_on_one_rank", "restart"),
         ("swapped_on_one_rank", "quorum"),
+        ("reset_from_the_batch", "restart"),
+        ("reset_from_the_batch", "quorum"),
+        ("rate_of_each_rank", "restart"),
+        ("rate_of_each_rank", "quorum"),
         ("clipped_first", "restart"),
         ("checkpoint_on_demand", "restart"),
         ("early_stop_after_a_signal", "restart"),

@@ -24,6 +24,7 @@ from lmres.adapters.snapshots.own_checkpoint import step_of_optimizers
 from lmres.adapters.variables.scopes import is_program, module_of
 from lmres.errors import LmresError, StateError
 from lmres.gemini.client.worker import NoVault, WorkerVault
+from lmres.gemini.protocol.program_changes import ProgramChanges
 from lmres.link.settings import ResumeSettings
 
 _WITHOUT_VAULT = ResumeSettings(
@@ -116,9 +117,9 @@ class ReplicaEngine:
         return bool(divergence.reason)
 
     @property
-    def program_writes(self) -> int:
-        """How often the program has rewritten its parameters outside of its optimizers."""
-        return self._parts.checkpointer.divergence.writes.count()
+    def changes(self) -> ProgramChanges:
+        """What the program has done so far that may let its replicas differ."""
+        return self._parts.checkpointer.divergence.changes.totals()
 
     def call_site(self) -> str:
         """Return the calls from the program's own code to here, without those of lmres."""

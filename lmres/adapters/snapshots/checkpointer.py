@@ -219,15 +219,15 @@ class Checkpointer(ReleasedCheckpointer):
             self._guarded(lambda: self._writer.withdraw(void))
         if self._writer.state is WriterState.COPYING:
             self._guarded(self._writer.seal_if_done)
-        self.divergence.writes.before_update()
+        self.divergence.changes.before_update()
 
     def updated(self, optimizer: torch.optim.Optimizer | None, *, is_new: bool) -> None:
         """Handle the end of each optimizer's step. ``is_new``: it is this step's first, and ``stepped`` follows."""
         self._watch(lambda: self.numbers.updated(self._engine.steps, optimizer, is_new=is_new))
-        writes = self.divergence.writes
-        if optimizer is not None and not writes.has_parameters and self._engine.is_protected:
-            self._guarded(lambda: writes.watch(optimizer))
-        writes.after_update()
+        changes = self.divergence.changes
+        if optimizer is not None and not changes.has_parameters and self._engine.is_protected:
+            self._guarded(lambda: changes.watch(optimizer))
+        changes.after_update(optimizer)
 
     def stepped(self, step: int) -> None:
         """Handle the end of a step."""
@@ -291,7 +291,7 @@ class Checkpointer(ReleasedCheckpointer):
         The program may need their memory at once. This may run at any moment, also in another thread.
         """
         self.numbers.readings.forget()
-        self.divergence.writes.forget()
+        self.divergence.changes.forget()
         self._contents.forget()
         self._collector.forget()
         if self._engine.outside():

@@ -4,30 +4,30 @@ Replicas are equal after each step only if all of them make the same steps, and 
 are averaged, changes their parameters. A program that breaks this may keep its replicas equal for a long time, so
 waiting for the first difference would take a healthy run for a corrupt one.
 
-``Divergence`` finds lasting reasons, with which replicas are not compared at all. ``ProgramWrites`` counts occasions on
-which the program rewrites its model, such as an evaluation with averaged weights. The replicas are still compared then,
-but a difference that first appears after such a write is the program's.
+``Divergence`` finds lasting reasons, with which replicas are not compared at all. ``ChangeCounter`` counts occasions,
+such as an evaluation with averaged weights. The replicas are still compared after those, but a difference that appears
+then is the program's (``lmres.gemini.protocol.program_changes``).
 """
 
-import operator
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 
 import torch
 
 from lmres.adapters.capture.program import walk
 from lmres.adapters.spi.registry import managed
+from lmres.gemini.protocol.program_changes import RATES_MODULUS, ProgramChanges
 
 OBSERVED_STEPS = 3
 """The forwards of a process's first steps are observed. Some modules initialize themselves in the very first one."""
-MAX_WATCHED = 64
-LEAST_WRITTEN = 2
-"""Only a write to this many parameters counts. It is typical of a fault that a single tensor differs."""
+MAX_WATCHED = 1024
+"""The version counters of this many parameters are read twice in each step, which takes about 0.1 ms."""
 
 
-class ProgramWrites:
-    """Counts the steps before which the program has changed several trained parameters outside of its optimizers.
+class ChangeCounter:
+    """Counts the program's writes to trained parameters outside of its optimizers, and sums up its learning rates.
 
-    It reads the version counters of some parameters, which torch raises with each in-place operation.
+    A write that the previous step has made too, such as clamping a temperature, is a habit and is not counted again.
 
     Args:
         roots: The program's outermost modules. It is read again each time, and follows the program.
@@ -35,40 +35,62 @@ class ProgramWrites:
 
     def __init__(self, roots: Iterable[torch.nn.Module]) -> None:
         self._roots = roots
-        self._count = 0
+        self._totals = ProgramChanges()
+        self._rates = 0
         self._watched: list[torch.Tensor] | None = None
         self._versions: list[int] | None = None
-
-    def forget(self) -> None:
-        """Release the parameters, because the program has a new model or has dropped one."""
-        self._count = self.count()
-        self._watched = None
-        self._versions = None
+        self._written_last: set[int] = set()
 
     @property
     def has_parameters(self) -> bool:
         """Whether ``watch`` was called for the present model."""
         return self._watched is not None
 
-    def after_update(self) -> None:
+    def totals(self) -> ProgramChanges:
+        """Return the totals so far, including a write since the last update."""
+        return replace(self._with_write(self._written()), rates=self._rates)
+
+    def after_update(self, optimizer: torch.optim.Optimizer | None) -> None:
         """Call this after each step of an optimizer."""
         self._versions = _versions(self._watched or ())
+        if isinstance(optimizer, torch.optim.Optimizer):
+            rates = (group.get("lr") for group in optimizer.param_groups)
+            plain_rates = tuple(rate for rate in rates if isinstance(rate, float))  # a tensor may be on a device
+            self._rates = (self._rates + hash(plain_rates)) % RATES_MODULUS
 
     def before_update(self) -> None:
         """Call this before each step of an optimizer."""
-        self._count = self.count()
-        self._versions = None
+        if self._versions is not None:
+            written = self._written()
+            self._totals = self._with_write(written)
+            self._written_last = written
+            self._versions = None
 
-    def count(self) -> int:
-        """Return the number of writes so far, including one since the last update."""
+    def forget(self) -> None:
+        """Release the parameters, because the program has a new model or has dropped one."""
+        self._totals = self._with_write(self._written())
+        self._watched = None
+        self._versions = None
+        self._written_last = set()
+
+    def _written(self) -> set[int]:
+        """Return the indices of the watched parameters that have changed since the last update."""
         before = self._versions
-        if before is None:
-            return self._count
-        written = sum(map(operator.ne, before, _versions(self._watched or ())))
-        return self._count + 1 if written >= LEAST_WRITTEN else self._count
+        if before is None or (now := _versions(self._watched or ())) == before:
+            return set()
+        return {index for index, pair in enumerate(zip(before, now, strict=False)) if pair[0] != pair[1]}
+
+    def _with_write(self, written: set[int]) -> ProgramChanges:
+        totals = self._totals
+        new = written - self._written_last
+        if new:
+            totals = replace(totals, writes=totals.writes + 1)
+        if len(new) > 1:
+            totals = replace(totals, large_writes=totals.large_writes + 1)
+        return totals
 
     def watch(self, optimizer: torch.optim.Optimizer) -> None:
-        """Choose some of the model's parameters that the optimizer updates itself. A framework whose optimizer has
+        """Choose the model's parameters that the optimizer updates itself. A framework whose optimizer has
         copies of them writes the originals after each step."""
         held = {id(tensor) for group in optimizer.param_groups for tensor in group["params"]}
         modules = (module for root in self._roots for _, module in walk(root))
@@ -86,12 +108,12 @@ class Divergence:
 
     Attributes:
         reason: Why replicas may differ. Empty while no reason is known.
-        writes: The program's writes to its parameters.
+        changes: Counts what else the program does to its parameters.
     """
 
     def __init__(self, roots: Iterable[torch.nn.Module], on_found: Callable[[str], None]) -> None:
         self.reason = ""
-        self.writes = ProgramWrites(roots)
+        self.changes = ChangeCounter(roots)
         self._roots = roots
         self._on_found = on_found
         self._steps_left = OBSERVED_STEPS
@@ -103,7 +125,7 @@ class Divergence:
         return self._steps_left > 0 and not self.reason
 
     def note_new_model(self) -> None:
-        self.writes.forget()
+        self.changes.forget()
         self._steps_left = OBSERVED_STEPS
         self._versions = None
         self._always_written = None

@@ -27,6 +27,7 @@ from lmres.adapters.spi.registry import PLAIN, framework_of, remarks
 from lmres.gemini.client.mapped import Grant
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.protocol.messages import Seal, StepNotFinite, Withdraw
+from lmres.gemini.protocol.program_changes import ProgramChanges
 
 RESERVE_ROOM = 1.25
 RESERVE_EXTRA_BYTES = 256 * 1024
@@ -66,7 +67,7 @@ class _Capture:
     copy: PendingCopy
     blocked_s: float
     guesses: Sequence[Guess]
-    program_writes: int
+    changes: ProgramChanges
     is_withdrawn: bool = False
 
 
@@ -204,7 +205,7 @@ class SnapshotWriter:
             stores_shared=grant.stores_shared,
             wants_checksum=grant.wants_checksum,
         )
-        self._capture = _Capture(grant, step, layout, kind, copy, blocked_s, guesses, self._divergence.writes.count())
+        self._capture = _Capture(grant, step, layout, kind, copy, blocked_s, guesses, self._divergence.changes.totals())
         return True
 
     def _await_grant(self, step: int) -> Grant | None:
@@ -262,7 +263,7 @@ class SnapshotWriter:
             finite=True,
             all_finite=copied.all_finite or numbers.has_accepted_values,
             layout=capture.equals,
-            program_writes=capture.program_writes,
+            changes=capture.changes,
             topology=self._topology,
             blocking_ms=blocking_ms,
             checksum=copied.checksum,

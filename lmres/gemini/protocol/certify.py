@@ -6,7 +6,7 @@ Ranks that never agreed are reported as not covered, and are never accused.
 
 *A difference that the program itself makes* is no corruption, and comparing stops. It is taken for the program's if
 
-- the program has rewritten the parameters of one of these ranks since they were last equal;
+- what the program has done since the replicas were last equal explains it (``program_changes``);
 - three or more replicas all differ from each other;
 - the same ranks differ in the same way when the same steps are repeated. If the training is not reproducible, so that
   every rank has another digest than before, it is enough that the same ranks differ at the same step;
@@ -28,6 +28,7 @@ from dataclasses import dataclass, field, replace
 from typing import Literal, TypeAlias
 
 from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.protocol.program_changes import ProgramChanges, explain_difference
 
 Check = Literal["state", "replay", "once", "again", "cleared"]
 """``once``: a replay gave two different results on the same rank. ``again``: repeated steps now agree, which shows who
@@ -47,15 +48,15 @@ class StateDigest:
     ``layout``: names tensors, shards and the kind of machine. Only ranks with the same text can be replicas.
     ``finite``: whether the whole part is finite. ``digest`` is ``NOT_FINITE`` if the parameters are not finite, so that
     there is no snapshot. ``checksum``: what the worker has computed, if replicas on its host store the part once.
-    ``digest`` is empty if no part that is stored there has this checksum. ``program_writes``: how often this worker's
-    program has rewritten its parameters outside of its optimizers.
+    ``digest`` is empty if no part that is stored there has this checksum. ``changes``: what the program has done
+    that may let replicas differ.
     """
 
     layout: str
     digest: str
     finite: bool = True
     checksum: str = ""
-    program_writes: int = 0
+    changes: ProgramChanges = field(default_factory=ProgramChanges)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -297,7 +298,7 @@ class _StateCheck:
         self.digests: dict[Key, dict[int, StateDigest]] = {}
         self.were_equal = base is not None and learned.were_equal  # and no key has been compared since
         self.has_passed = False
-        self._writes_when_equal: dict[int, int] = {}  # by rank, at the last key whose replicas agreed
+        self._changes_when_equal: dict[int, ProgramChanges] = {}  # by rank, at the last key whose replicas agreed
 
     @property
     def knows_replicas(self) -> bool:
@@ -321,14 +322,11 @@ class _StateCheck:
         if len(unequal) > 1 and is_finite and not self.were_equal:
             self._stop_comparing(f"at {key} several shards differ from their replicas at once")
             return True
-        writers = (
-            r for group in unequal for r in group if reported[r].program_writes > self._writes_when_equal.get(r, 0)
-        )
-        if is_finite and (writer := next(writers, None)) is not None:
-            self._stop_comparing(f"before {key} the program has changed the parameters of rank {writer} by itself")
+        if unequal and is_finite and (reason := self._explain(unequal[0], reported)):
+            self._stop_comparing(f"before {key} {reason}")
             return True
         if not unequal:
-            self._writes_when_equal |= {rank: entry.program_writes for rank, entry in reported.items()}
+            self._changes_when_equal |= {rank: entry.changes for rank, entry in reported.items()}
             if replicas and key != self._base:
                 self.were_equal, self.has_passed = False, True
             self._split_by_layout(reported)
@@ -338,6 +336,11 @@ class _StateCheck:
             self._attribute_earlier(key, {rank: reported[rank] for group in replicas for rank in group})
             return True
         return self._differs(key, {rank: reported[rank].digest for rank in unequal[0]}, safe)
+
+    def _explain(self, ranks: Iterable[int], reported: Mapping[int, StateDigest]) -> str:
+        """Return how the program has let these replicas differ, or an empty string."""
+        earlier = self._changes_when_equal
+        return explain_difference([reported[rank].changes.since(earlier.get(rank, ProgramChanges())) for rank in ranks])
 
     def find_not_finite(self, safe: Key | None) -> None:
         """Find ranks that have no snapshot, since a value is not finite, while their replicas have one."""

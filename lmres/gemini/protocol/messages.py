@@ -18,6 +18,7 @@ from lmres.gemini.protocol.certify import Replayed
 from lmres.gemini.protocol.coordinator import AgreedSteps, GroupVerdict, VaultReport
 from lmres.gemini.protocol.inventory import Copy, Doubt, Key, Stretches
 from lmres.gemini.protocol.pace import IntervalChoice
+from lmres.gemini.protocol.program_changes import ProgramChanges
 from lmres.gemini.protocol.retention import Retention
 
 MAX_MESSAGE_BYTES: Final = 32 << 20
@@ -176,7 +177,7 @@ class Seal(VaultMessage):
     ``finite``: the parameters are. ``all_finite``: the whole shared part is. ``layout``: only ranks with the same text
     can be replicas. ``topology``: empty for that of the assignment. ``blocking_ms``: how long the program has waited
     for the capture. ``checksum``: of the shared part, if the grant wants it. ``is_calm``: see ``calm``.
-    ``program_writes``: see ``StateDigest``.
+    ``changes``: see ``StateDigest``.
     """
 
     step: Count
@@ -190,7 +191,7 @@ class Seal(VaultMessage):
     checksum: str = ""
     number: Count = 0
     is_calm: bool = True
-    program_writes: Count = 0
+    changes: ProgramChanges = ProgramChanges()
 
 
 class Discard(VaultMessage):

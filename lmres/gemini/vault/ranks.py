@@ -338,5 +338,5 @@ def _print(message: messages.Seal, digest: str) -> StateDigest:
         digest=digest,
         finite=finite,
         checksum=message.checksum,
-        program_writes=message.program_writes,
+        changes=message.changes,
     )

@@ -16,7 +16,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass, field
+from dataclasses import astuple, dataclass, field
 from datetime import timedelta
 from typing import Any, Literal, NamedTuple
 
@@ -28,6 +28,7 @@ from lmres.adapters.replica.engine import ReplicaEngine
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.gemini.protocol.certify import Replayed, part_name
 from lmres.gemini.protocol.pace import FADES, RECENT
+from lmres.gemini.protocol.program_changes import ProgramChanges
 from lmres.link.messages import Difference
 from lmres.policy.schema import Policy
 from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken, as_wait
@@ -62,13 +63,13 @@ class _Row(NamedTuple):
 @dataclass(frozen=True, slots=True)
 class _Check:
     """One digest of this rank. ``what``: the replayed part as ``Replayed`` names it, empty for the state.
-    ``program_writes``: see ``ReplicaEngine``."""
+    ``changes``: see ``ReplicaEngine``."""
 
     step: int = 0
     what: str = ""
     kind: int = 0
     digest: int = 0
-    program_writes: int = field(default=0, compare=False, repr=False)
+    changes: ProgramChanges | None = field(default=None, compare=False, repr=False)
 
     @property
     def subject(self) -> str:
@@ -236,7 +237,7 @@ class CorruptionSearch:
         self._compared_step = 0
         """The newest step for which any rank of the lane has sent its digests."""
         self._agreed_step: int | None = None
-        self._writes_when_equal = 0
+        self._changes_when_equal = ProgramChanges()
         self._wait_s = WAIT_S
         self._states: deque[_Check] = deque(maxlen=FEW_DIGESTS)
         self._replayed: Replayed | None = None
@@ -280,7 +281,7 @@ class CorruptionSearch:
         checks = (self._state(step), self._replay()) if is_able else (_Check(), _Check())
         can_go_back = 0 <= engine.saved_step <= (self._agreed_step or 0)
         row = _Row(step, *self._pace.wanted(step, began_s, engine.snapshot_interval), can_go_back)
-        ballots = (Ballot(c.kind, c.digest, c.subject in self._equal, self._is_excused(c)) for c in checks)
+        ballots = map(self._ballot, checks)
         self._exchange.start([*row, *itertools.chain(*ballots)])
         self._open, self._compared_step = checks, step
         is_in_time = self._finish(wait_s)
@@ -288,9 +289,10 @@ class CorruptionSearch:
         if is_able and len(self._states) > 1:  # the first one also loads code and connects
             self._pace.compared_s.append(time.perf_counter() - began_s)
 
-    def _is_excused(self, check: _Check) -> bool:
-        """Return whether the program is the cause if this rank differs from the others."""
-        return self._removals.excuse(check) or check.program_writes > self._writes_when_equal
+    def _ballot(self, check: _Check) -> Ballot:
+        changes = ProgramChanges() if check.changes is None else check.changes.since(self._changes_when_equal)
+        was_equal = check.subject in self._equal
+        return Ballot(check.kind, check.digest, was_equal, self._removals.excuse(check), *astuple(changes))
 
     def _state(self, step: int) -> _Check:
         if self._engine.may_differ and self._averaged is None:
@@ -307,8 +309,8 @@ class CorruptionSearch:
             return _Check()
         # Ranks that have finished other collectives are at another place of the program.
         kind = step, [units.finished for units in self._replicas.units], layout
-        writes = self._engine.program_writes if self._averaged is None else 0  # an average is such a write
-        self._states.append(_Check(step, "", _number(kind), _number(digest), writes))
+        changes = self._engine.changes if self._averaged is None else None  # an average removes all differences
+        self._states.append(_Check(step, "", _number(kind), _number(digest), changes))
         return self._states[-1]
 
     def _note_replay(self, **fields: Any) -> None:
@@ -350,7 +352,7 @@ class CorruptionSearch:
             self._reported -= {(subject, "program"), (subject, "differs")}
             if not check.what:
                 self._agreed_step = step
-                self._writes_when_equal = check.program_writes
+                self._changes_when_equal = check.changes or ProgramChanges()
                 if self._is_news(subject, "armed"):
                     self._report.compared("the state is compared with that of the other replicas", armed=True)
             if self._removals.clear(check):

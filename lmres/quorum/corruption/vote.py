@@ -3,7 +3,7 @@
 A check has a *subject*: the state, or one part of the model that is replayed. A difference is taken for the program's
 own, and has no effect, if
 
-- the program has rewritten the parameters of the rank since the replicas were last equal;
+- what the program has done since the replicas were last equal explains it (``ProgramChanges``);
 - three or more replicas all differ from each other;
 - no majority exists, and the replicas have never agreed on the subject;
 - a rank differs again although it was removed for that, and its node cannot be the cause (``RankRemoval``).
@@ -14,6 +14,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
+from lmres.gemini.protocol.program_changes import ProgramChanges, explain_difference
 from lmres.scout.consensus import judge
 
 STATE_SHARE, REPLAY_SHARE = 0.5, 0.25
@@ -23,12 +24,15 @@ STATE_SHARE, REPLAY_SHARE = 0.5, 0.25
 class Ballot(NamedTuple):
     """What one rank has found. Only ballots of the same ``kind`` are compared; 0: this rank has nothing to compare.
     ``was_equal``: this process has seen the replicas agree on the subject.
-    ``is_excused``: if this rank differs, the program is the cause."""
+    ``is_excused``: see ``RankRemoval``. The other fields are the ``ProgramChanges`` since they last agreed."""
 
     kind: int = 0
     digest: int = 0
     was_equal: int = False
     is_excused: int = False
+    writes: int = 0
+    large_writes: int = 0
+    rates: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,6 +55,8 @@ def tally(ballots: Mapping[int, Ballot], slot: int) -> Tally:
         return Tally(result="alone")
     if len({ballot.digest for ballot in peers.values()}) == 1:
         return Tally(result="equal", groups=(tuple(peers),))
+    if explain_difference([ProgramChanges(each.writes, each.large_writes, each.rates) for each in peers.values()]):
+        return Tally(result="program")
     by_digest: dict[int, list[int]] = {}
     for other, ballot in peers.items():
         if not ballot.is_excused:

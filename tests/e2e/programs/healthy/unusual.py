@@ -89,6 +89,27 @@ def swapped_on_one_rank():
     return model, optimizer
 
 
+def reset_from_the_batch():
+    """Each rank resets a row of one parameter from its own batch, as for the dead codes of a vector quantizer."""
+    model, optimizer = build(nn.Sequential(nn.Linear(8, 8), nn.Linear(8, 1)))
+    for step in range(1, 150):
+        x = torch.randn(4, 8)
+        train_step(model, optimizer, x, step)
+        if step == 100:
+            with torch.no_grad():
+                model.module[0].weight[0] = x[0]
+    return model, optimizer
+
+
+def rate_of_each_rank():
+    """For a while, one rank has lowered its learning rate, as after a plateau of its own validation loss."""
+    model, optimizer = build(nn.Linear(8, 1))
+    for step in range(1, 150):
+        optimizer.param_groups[0]["lr"] = 0.01 if step >= 100 + 10 * dist.get_rank() else 0.05
+        train_step(model, optimizer, torch.randn(4, 8), step)
+    return model, optimizer
+
+
 def request_checkpoint(*_):
     global wants_checkpoint
     wants_checkpoint = True

@@ -1,0 +1,45 @@
+"""Decide whether what a program has done explains a difference between its replicas. Pure.
+
+A hardware fault changes no learning rate, and raises none of the version counters with which torch counts in-place
+operations. So a difference that first appears after one of these is no evidence of corruption. The exception is a
+write to a single tensor on only some ranks: that is how a drill plants a fault, and programs hardly do it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass
+
+RATES_MODULUS = 1 << 62
+
+
+@dataclass(frozen=True, slots=True)
+class ProgramChanges:
+    """Totals of one worker since it started.
+
+    Attributes:
+        writes: How often the program has changed trained parameters outside of its optimizers.
+        large_writes: How many of these writes have changed several parameters.
+        rates: The sum of the hashes of the learning rates of all steps, modulo ``RATES_MODULUS``.
+    """
+
+    writes: int = 0
+    large_writes: int = 0
+    rates: int = 0
+
+    def since(self, earlier: ProgramChanges) -> ProgramChanges:
+        """Return what the program has done after the worker had the ``earlier`` totals."""
+        return ProgramChanges(
+            writes=self.writes - earlier.writes,
+            large_writes=self.large_writes - earlier.large_writes,
+            rates=(self.rates - earlier.rates) % RATES_MODULUS,
+        )
+
+
+def explain_difference(changes: Collection[ProgramChanges]) -> str:
+    """Return why replicas may differ, or an empty string. ``changes``: of each, since they were last equal."""
+    if any(each.large_writes > 0 for each in changes) or all(each.writes > 0 for each in changes):
+        return "the program has changed parameters outside of its optimizer"
+    if len({each.rates for each in changes}) > 1:
+        return "the replicas have had different learning rates"
+    return ""

@@ -1,0 +1,64 @@
+"""What a program does that explains a difference between its replicas, and what does not."""
+
+import pytest
+import torch
+
+from lmres.adapters.snapshots.divergence import ChangeCounter
+from lmres.gemini.protocol.program_changes import explain_difference
+
+
+def changes_after_step_3(between_steps):
+    """Train six steps, and return the changes since the replicas were compared after the third one."""
+    model = torch.nn.Linear(2, 2)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    counter = ChangeCounter([model])
+    counter.watch(optimizer)
+    for step in range(1, 7):
+        model(torch.ones(2)).sum().backward()
+        counter.before_update()
+        optimizer.step()
+        counter.after_update(optimizer)
+        with torch.no_grad():
+            between_steps(step, model, optimizer)
+        if step == 3:
+            compared = counter.totals()
+    return counter.totals().since(compared)
+
+
+def nothing(step, model, optimizer):
+    pass
+
+
+def clamps_in_each_step(step, model, optimizer):
+    for parameter in model.parameters():
+        parameter.clamp_(-1, 1)
+
+
+def writes_one(step, model, optimizer):
+    if step == 5:
+        model.bias.zero_()
+
+
+def writes_all_last(step, model, optimizer):
+    if step == 6:
+        clamps_in_each_step(step, model, optimizer)
+
+
+def lowers_its_rate_for_one_step(step, model, optimizer):
+    optimizer.param_groups[0]["lr"] = 0.01 if step == 4 else 0.1
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "is_explained"),
+    [
+        (nothing, nothing, False),
+        (clamps_in_each_step, clamps_in_each_step, False),
+        (writes_one, nothing, False),
+        (lowers_its_rate_for_one_step, lowers_its_rate_for_one_step, False),
+        (writes_one, writes_one, True),
+        (writes_all_last, nothing, True),
+        (lowers_its_rate_for_one_step, nothing, True),
+    ],
+)
+def test_whether_a_difference_is_the_programs(first, second, is_explained):
+    assert bool(explain_difference([changes_after_step_3(first), changes_after_step_3(second)])) == is_explained
