@@ -17,7 +17,8 @@ class PauseInspector:
         worked_until_ms: When the newest sign of work was seen, or 0.
         is_stuck: The two newest inspections agree that the worker looks stuck.
         stays_in_place: The two newest inspections have found the main thread on the same line.
-        waits_for_ranks: The newest inspection has found the main thread in a collective.
+        waits_for_ranks: An inspection has found the main thread in a collective. The newest one may have caught it
+            leaving, just before its next event ends the pause.
     """
 
     def __init__(self) -> None:
@@ -63,14 +64,14 @@ class PauseInspector:
         if sample is None:
             # The progress page alone shows a wait in a collective. Any other work in this time will show in the
             # counters of the next sample, so a worker that is only slow to answer does not restart the short timeout.
-            self.waits_for_ranks = phase == "collective"
-            self.is_stuck = self.waits_for_ranks
+            self.waits_for_ranks |= phase == "collective"
+            self.is_stuck = phase == "collective"
             self.activity = None if self.is_stuck else Activity.NOT_INSPECTED
             return
         self.activity = sign_of_work(
             self._sample or sample, sample, phase=phase, usual_places=usual_places, long_timeout_ms=long_timeout_ms
         )
-        self.waits_for_ranks = waits_in_collective(sample, phase)
+        self.waits_for_ranks |= waits_in_collective(sample, phase)
         self.is_stuck = self.activity is None and self._sample is not None
         self.stays_in_place = sample.main.frames == self.frames
         self._sample = sample
