@@ -94,7 +94,7 @@ def test_inspections_of_busy_threads_neither_crash_nor_deadlock(version, inspect
         for number in range(inspections):
             stacks = reader.inspect(BOUND_S)
             assert stacks is not None, f"no answer to inspection {number}; the exit code is {child.poll()}"
-            assert sum(" busy" in str(thread.frames) for thread in stacks.others) == 2
+            assert len(stacks.others) >= 2
             positions.add(stacks.main)
         assert child.poll() is None
         assert len(positions) > 1

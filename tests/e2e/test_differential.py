@@ -146,6 +146,8 @@ def test_odd_but_valid_numbers(tmp_path, oddities, mode):
         ("reset_from_the_batch", "quorum"),
         ("rate_of_each_rank", "restart"),
         ("rate_of_each_rank", "quorum"),
+        ("bypassed_ddp", "restart"),
+        ("other_default_device", "quorum"),
         ("clipped_first", "restart"),
         ("checkpoint_on_demand", "restart"),
         ("early_stop_after_a_signal", "restart"),

@@ -40,6 +40,8 @@ class ChangeCounter:
         self._watched: list[torch.Tensor] | None = None
         self._versions: list[int] | None = None
         self._written_last: set[int] = set()
+        self._reductions = 0
+        self._was_reduced = False
 
     @property
     def has_parameters(self) -> bool:
@@ -57,6 +59,18 @@ class ChangeCounter:
             rates = (group.get("lr") for group in optimizer.param_groups)
             plain_rates = tuple(rate for rate in rates if isinstance(rate, float))  # a tensor may be on a device
             self._rates = (self._rates + hash(plain_rates)) % RATES_MODULUS
+
+    def after_step(self, reductions: int) -> None:
+        """Call this after each training step. ``reductions``: the collectives in all backwards so far.
+
+        If gradients are no longer averaged, as when the program bypasses DDP, each rank rewrites its whole model.
+        """
+        is_reduced = reductions != self._reductions
+        if self._was_reduced and not is_reduced:
+            totals = self._totals
+            self._totals = replace(totals, writes=totals.writes + 1, large_writes=totals.large_writes + 1)
+        self._reductions = reductions
+        self._was_reduced = is_reduced
 
     def before_update(self) -> None:
         """Call this before each step of an optimizer."""

@@ -1,7 +1,8 @@
 """Answer the agent's requests for the Python stacks of this worker, without any risk for the interpreter.
 
 A background thread waits for a signal that the agent sends to that thread alone, so no system call of the program is
-interrupted. The thread reads the frames while it holds the GIL, so no frame can change meanwhile.
+interrupted. The thread reads ordinary frame objects under the GIL. The stack of a thread that is running may be cut
+short, because that thread goes on between two frames.
 
 The thread cannot answer while native code holds the GIL. For that case ``faulthandler`` handles the same signal in the
 main thread. It reads frames without a lock and can crash a running interpreter (CPython issues 116008 and 140815), so

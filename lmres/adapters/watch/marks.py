@@ -52,6 +52,8 @@ class WorkerWatch:
         """The phases entered and not yet left, innermost last. The first one stays when all others are left."""
         self.sync: tuple[WatchedGroup, int] | None = None
         """A synchronous operation that has just been entered. The next wait is for it."""
+        self.reductions = 0
+        """The number of collectives that were started in a backward."""
         self.device = DeviceTimeline(session.page, self.started)
         self.places = PlaceFinder(session.send)
         self._pacer = DevicePacer(session.page, self.device)
@@ -225,6 +227,8 @@ class WorkerWatch:
             layout.GROUP.pack_into(page, at, index, group.entered, group.left)
             if counts:
                 self._last_entry = (now, self._times[COLLECTIVE])
+            if BACKWARD in self.codes:
+                self.reductions += 1
             if self.codes[-1] == BACKWARD:
                 layout.EVENT.pack_into(page, EVENT_AT, next(self._events), now)
             return number

@@ -19,7 +19,8 @@ class ProgramChanges:
 
     Attributes:
         writes: How often the program has changed trained parameters outside of its optimizers.
-        large_writes: How many of these writes have changed several parameters.
+        large_writes: How many of these writes have changed several parameters. The first step whose gradients are no
+            longer averaged counts as one.
         rates: The sum of the hashes of the learning rates of all steps, modulo ``RATES_MODULUS``.
     """
 
@@ -39,7 +40,7 @@ class ProgramChanges:
 def explain_difference(changes: Collection[ProgramChanges]) -> str:
     """Return why replicas may differ, or an empty string. ``changes``: of each, since they were last equal."""
     if any(each.large_writes > 0 for each in changes) or all(each.writes > 0 for each in changes):
-        return "the program has changed parameters outside of its optimizer"
+        return "the program has changed parameters outside of its optimizer, or has not averaged their gradients"
     if len({each.rates for each in changes}) > 1:
         return "the replicas have had different learning rates"
     return ""

@@ -96,7 +96,7 @@ class _Packer(pickle.Pickler):
             for tensor in tensors:
                 is_strided = tensor.is_cuda and not tensor.is_contiguous()  # a GPU may have no room for copies of those
                 self._append(bytes_of(tensor.detach().cpu() if is_strided else tensor.detach()))
-            self._append(torch.zeros(-self.size % ALIGNMENT, dtype=torch.uint8))
+            self._append(torch.zeros(-self.size % ALIGNMENT, dtype=torch.uint8, device="cpu"))
         return self._known[id(found)]
 
     def _append(self, piece: torch.Tensor) -> None:
@@ -161,11 +161,12 @@ def send(group: ByteLink, receiver: int, payload: object, secret: Secret | None 
         sizes = [sum(piece.numel() for piece in block) for block in blocks]
         header = pickle.dumps((packed.body, packed.places, sizes))
         header = _digest(secret, header) + header
-        first = torch.tensor([len(header)]), torch.frombuffer(bytearray(header), dtype=torch.uint8)
+        first = torch.tensor([len(header)], device="cpu"), torch.frombuffer(bytearray(header), dtype=torch.uint8)
         for block in (*([each] for each in first), *blocks):
             joined = block[0] if len(block) == 1 else torch.cat([piece.cpu() for piece in block])
             _wait(group, group.start("send", [joined.cpu()], receiver, 0), PART_S)
-        _wait(group, group.start("recv", [torch.zeros(1)], receiver, 0), PART_S)  # sent data may still be on its way
+        receipt = torch.zeros(1, device="cpu")  # sent data may still be on its way
+        _wait(group, group.start("recv", [receipt], receiver, 0), PART_S)
 
 
 def receive(

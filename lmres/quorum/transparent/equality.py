@@ -43,8 +43,9 @@ class EqualityCheck:
             everyone = [msgspec.msgpack.decode(found, type=list[float]) for found in store.multi_get(keys)]
         except RuntimeError:  # a replica was lost
             return
-        is_close = functools.partial(torch.allclose, torch.tensor(mine), rtol=MAX_DIFFERENCE, equal_nan=True)
-        if not all(len(other) == len(mine) and is_close(torch.tensor(other)) for other in everyone):
+        on_host = functools.partial(torch.tensor, device="cpu")  # the program may have set another default device
+        is_close = functools.partial(torch.allclose, on_host(mine), rtol=MAX_DIFFERENCE, equal_nan=True)
+        if not all(len(other) == len(mine) and is_close(on_host(other)) for other in everyone):
             raise ConfigError(
                 "the replicas hold different parts of the training state, so none could continue without the others."
                 " ZeRO and FSDP over all ranks do that. Use mode: restart, or divide the state only within a replica"

@@ -110,6 +110,23 @@ def rate_of_each_rank():
     return model, optimizer
 
 
+def bypassed_ddp():
+    """The second phase calls the model inside DDP, so its gradients are not averaged."""
+    model, optimizer = build(nn.Linear(8, 1))
+    for step in range(1, 150):
+        train_step(model if step < 100 else model.module, optimizer, torch.randn(4, 8), step)
+    return model, optimizer
+
+
+def other_default_device():
+    """Every tensor must name its device."""
+    model, optimizer = build(nn.Linear(8, 1))
+    with torch.device("meta"):
+        for step in range(1, 80):
+            train_step(model, optimizer, torch.randn(4, 8, device="cpu"), step)
+    return model, optimizer
+
+
 def request_checkpoint(*_):
     global wants_checkpoint
     wants_checkpoint = True
