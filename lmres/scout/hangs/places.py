@@ -20,6 +20,8 @@ MAX_PLACES = 5_000
 """So many checksums fit into one message."""
 
 _PYTHON_WAIT = re.compile(r"/python3[.\w]*/(threading|queue)\.py:\d+ ")
+_COUNTING_WRAPPER = "/lmres/adapters/variables/counted.py:"
+"""It stands between the program and a queue or an iterator from which the loop takes its data."""
 _LINE = re.compile(r":\d+( \S+)$")
 
 
@@ -38,7 +40,7 @@ def checksums(places: Iterable[tuple[str, int, str]], idle_stacks: Iterable[Sequ
 def classify(stack: Sequence[str], usual: Collection[int]) -> Literal["usual line", "usual function", "rare"]:
     """Classify the main thread's stack, outermost frame first. A wait of lmres has its own timeout, so it is rare."""
     frames = list(stack)
-    while is_in_python_wait(frames):
+    while is_in_python_wait(frames) or (frames and _COUNTING_WRAPPER in frames[-1]):
         frames.pop()
     if not frames:
         return "rare"

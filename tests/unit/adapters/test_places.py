@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 import torch
 
+from lmres.adapters.variables import counted
 from lmres.adapters.watch import places
 from lmres.adapters.watch.inspector import other_thread_stacks
 from lmres.link.messages import UsualPlaces
@@ -100,7 +101,8 @@ def test_a_place(where: str) -> None:
 def test_a_wait_is_no_new_function() -> None:
     program = Program("helper")
     waits = (f"{each.__code__.co_filename}:1 {each.__name__}" for each in (queue.Queue.get, threading.Condition.wait))
-    assert is_usual((*program.run(), *waits), program.sent[0].checksums)
+    wrapper = f"{counted.__file__}:1 __call__"
+    assert is_usual((*program.run(), wrapper, *waits), program.sent[0].checksums)
 
 
 @pytest.mark.parametrize("runs_in_each_step", [False, True])
