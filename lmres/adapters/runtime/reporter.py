@@ -114,12 +114,6 @@ class Reporter:
             reason = "all modules that were called" if covered else "the model has no module that can be replayed"
         self._session.send(messages.ProtectionStatus(covered > 0, "pytorch", (part,), reason))
 
-    @property
-    def reductions(self) -> int:
-        """The number of collectives that were started in a backward; 0 if they are not recorded."""
-        watch = self._session.watch
-        return 0 if watch is None else int(watch.reductions)
-
     def compared(self, reason: str, *, armed: bool) -> None:
         """Report that this rank is compared with other replicas, or why it is not."""
         self._session.send(messages.ProtectionStatus(armed, "corruption", ("corruption",), reason))

@@ -232,7 +232,7 @@ class Checkpointer(ReleasedCheckpointer):
     def stepped(self, step: int) -> None:
         """Handle the end of a step."""
         self._schedule.stepped()
-        self.divergence.changes.after_step(self._report.reductions)
+        self.divergence.changes.after_step()
         try:
             if step <= self._hashes.until:
                 self._proof.note_step(step, self._contents.fingerprint(with_buffers=True))

@@ -15,6 +15,7 @@ from dataclasses import replace
 import torch
 
 from lmres.adapters.capture.program import walk
+from lmres.adapters.runtime import agent_link
 from lmres.adapters.spi.registry import managed
 from lmres.gemini.protocol.program_changes import RATES_MODULUS, ProgramChanges
 
@@ -60,11 +61,15 @@ class ChangeCounter:
             plain_rates = tuple(rate for rate in rates if isinstance(rate, float))  # a tensor may be on a device
             self._rates = (self._rates + hash(plain_rates)) % RATES_MODULUS
 
-    def after_step(self, reductions: int) -> None:
-        """Call this after each training step. ``reductions``: the collectives in all backwards so far.
+    def after_step(self) -> None:
+        """Call this after each training step.
 
         If gradients are no longer averaged, as when the program bypasses DDP, each rank rewrites its whole model.
         """
+        session = agent_link.current()
+        if session is None or session.watch is None:  # collectives are not recorded
+            return
+        reductions = session.watch.reductions
         is_reduced = reductions != self._reductions
         if self._was_reduced and not is_reduced:
             totals = self._totals
