@@ -416,6 +416,7 @@ def _attach(job: dict[str, Any], rank: int) -> Any:
         armed=note("armed"),
         replays=note("replays"),
         unsought=note("unsought"),
+        compared=lambda reason, armed: note("compared")(reason),
         loop_ended=lambda step, is_stopped: note("stopped" if is_stopped else "loop_ended")(step),
         saves=lambda path: None,
         loads=lambda path, written_s: None,
@@ -452,7 +453,7 @@ def _attach(job: dict[str, Any], rank: int) -> Any:
         _watch(note("watch"))
 
     if os.environ.pop("KIT_SESSION", ""):
-        worker.current = lambda: SimpleNamespace(attachment=attachment, mark_progress=lambda: None)
+        worker.current = lambda: SimpleNamespace(attachment=attachment, watch=None, mark_progress=lambda: None)
     return attachment
 
 

@@ -62,6 +62,7 @@ def unchanged(program: Path, port: int, out: Path, slot: int, slots: int, *, is_
     replicas = join_replicas(place, store, Keys(run="test"), "127.0.0.1", rules, timeout_s=30.0)
     report: Any = SimpleNamespace(pause_at=lambda: 0)
     report.off = report.proved = report.restored = report.returned = report.unsought = print
+    report.compared = lambda reason, armed: print(reason)
     report.alive = report.saves = report.loads = report.began = report.send = lambda *_, **__: None
     replica_engine.Reporter, replica_engine.end_worker = lambda session: report, fail
     session: Any = SimpleNamespace(follow=int, reached=int, protect_with=id)  # also the counter

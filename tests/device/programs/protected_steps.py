@@ -88,6 +88,7 @@ def protect(interval_steps=1):
 
     report = SimpleNamespace(captured=ignore, armed=ignore, off=NOTES.problems.append, pause_at=lambda: 0)
     report.unsought = report.end_for = NOTES.problems.append
+    report.compared = lambda reason, armed: NOTES.problems.append(reason)
     report.send = ignore
     settings = ResumeSettings(
         vault="",
