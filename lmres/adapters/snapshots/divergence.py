@@ -38,6 +38,7 @@ class ChangeCounter:
         self._roots = roots
         self._totals = ProgramChanges()
         self._rates = 0
+        self._updates = 0
         self._watched: list[torch.Tensor] | None = None
         self._versions: list[int] | None = None
         self._written_last: set[int] = set()
@@ -51,7 +52,7 @@ class ChangeCounter:
 
     def totals(self) -> ProgramChanges:
         """Return the totals so far, including a write since the last update."""
-        return replace(self._with_write(self._written()), rates=self._rates)
+        return replace(self._with_write(self._written()), rates=self._rates, updates=self._updates)
 
     def after_update(self, optimizer: torch.optim.Optimizer | None) -> None:
         """Call this after each step of an optimizer."""
@@ -60,6 +61,7 @@ class ChangeCounter:
             rates = (group.get("lr") for group in optimizer.param_groups)
             plain_rates = tuple(rate for rate in rates if isinstance(rate, float))  # a tensor may be on a device
             self._rates = (self._rates + hash(plain_rates)) % RATES_MODULUS
+            self._updates += 1
 
     def after_step(self) -> None:
         """Call this after each training step.

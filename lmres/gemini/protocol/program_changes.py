@@ -22,11 +22,13 @@ class ProgramChanges:
         large_writes: How many of these writes have changed several parameters. The first step whose gradients are no
             longer averaged counts as one.
         rates: The sum of the hashes of the learning rates of all steps, modulo ``RATES_MODULUS``.
+        updates: The optimizer steps that ``rates`` covers.
     """
 
     writes: int = 0
     large_writes: int = 0
     rates: int = 0
+    updates: int = 0
 
     def since(self, earlier: ProgramChanges) -> ProgramChanges:
         """Return what the program has done after the worker had the ``earlier`` totals."""
@@ -34,6 +36,7 @@ class ProgramChanges:
             writes=self.writes - earlier.writes,
             large_writes=self.large_writes - earlier.large_writes,
             rates=(self.rates - earlier.rates) % RATES_MODULUS,
+            updates=self.updates - earlier.updates,
         )
 
 
@@ -41,6 +44,7 @@ def explain_difference(changes: Collection[ProgramChanges]) -> str:
     """Return why replicas may differ, or an empty string. ``changes``: of each, since they were last equal."""
     if any(each.large_writes > 0 for each in changes) or all(each.writes > 0 for each in changes):
         return "the program has changed parameters outside of its optimizer, or has not averaged their gradients"
-    if len({each.rates for each in changes}) > 1:
+    # A replica that has missed a comparison counts from another step, so its sum says nothing about the others' rates.
+    if len({(each.updates, each.rates) for each in changes}) > len({each.updates for each in changes}):
         return "the replicas have had different learning rates"
     return ""

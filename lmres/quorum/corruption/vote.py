@@ -33,6 +33,11 @@ class Ballot(NamedTuple):
     writes: int = 0
     large_writes: int = 0
     rates: int = 0
+    updates: int = 0
+
+    @property
+    def changes(self) -> ProgramChanges:
+        return ProgramChanges(self.writes, self.large_writes, self.rates, self.updates)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -55,7 +60,7 @@ def tally(ballots: Mapping[int, Ballot], slot: int) -> Tally:
         return Tally(result="alone")
     if len({ballot.digest for ballot in peers.values()}) == 1:
         return Tally(result="equal", groups=(tuple(peers),))
-    if explain_difference([ProgramChanges(each.writes, each.large_writes, each.rates) for each in peers.values()]):
+    if explain_difference([each.changes for each in peers.values()]):
         return Tally(result="program")
     by_digest: dict[int, list[int]] = {}
     for other, ballot in peers.items():

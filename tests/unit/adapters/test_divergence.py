@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from lmres.adapters.snapshots.divergence import ChangeCounter
-from lmres.gemini.protocol.program_changes import explain_difference
+from lmres.gemini.protocol.program_changes import ProgramChanges, explain_difference
 
 
 def changes_after_step_3(between_steps):
@@ -62,3 +62,7 @@ def lowers_its_rate_for_one_step(step, model, optimizer):
 )
 def test_whether_a_difference_is_the_programs(first, second, is_explained):
     assert bool(explain_difference([changes_after_step_3(first), changes_after_step_3(second)])) == is_explained
+
+
+def test_the_rates_of_different_spans_are_not_compared():
+    assert not explain_difference([ProgramChanges(rates=4, updates=2), ProgramChanges(rates=8, updates=4)])
