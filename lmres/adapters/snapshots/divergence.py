@@ -22,7 +22,7 @@ from lmres.gemini.protocol.program_changes import RATES_MODULUS, ProgramChanges
 OBSERVED_STEPS = 3
 """The forwards of a process's first steps are observed. Some modules initialize themselves in the very first one."""
 MAX_WATCHED = 1024
-"""The version counters of this many parameters are read twice in each step, which takes about 0.1 ms."""
+"""The version counters of at most this many parameters are read twice in each step."""
 
 
 class ChangeCounter:
