@@ -46,6 +46,8 @@ _LOADER = re.compile(
 )
 STATE_TYPES = frozenset({"lmres.errors.VaultError", "lmres.errors.StateError"})
 """The state could not be restored. Neither the program nor the node of the worker that reports it is at fault."""
+_RESUME_TYPES = frozenset({"lmres.errors.ResumeError", "lmres.errors.Unproved"})
+"""A resume has failed. That is no error of the program."""
 _BY_SOURCE: dict[ErrorSource, tuple[FailureClass, Weight]] = {
     "hardware": ("process_crash", "primary"),
     "unclear": ("process_crash", "primary"),
@@ -124,6 +126,8 @@ def classify_exception(*, type_name: str, message: str, out_of_memory: str = "")
     distributed = is_wrapped or short in {"DistBackendError", "DistError", "RuntimeError"}
     if distributed and _CONNECTION.search(message):
         return FaultFinding(failure_class="unknown", weight="secondary", detail=detail)
+    if type_name in _RESUME_TYPES:
+        return FaultFinding(failure_class="unknown", weight="primary", detail=detail)
     return FaultFinding(failure_class="user_exception", weight="primary", detail=detail)
 
 

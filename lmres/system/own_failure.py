@@ -13,10 +13,12 @@ It is also ours if torch calls one of our classes with arguments that the class 
 import opcode
 import re
 
-from lmres.errors import ConfigError, InternalError, LmresError, ProgramError
+from lmres.errors import ConfigError, InternalError, LmresError, ProgramError, ResumeError
 from lmres.system.classes import subclasses
 from lmres.system.torch_names import is_of_torch, lack_of_torch, unsupported
 
+SKIPPED_CALL = "result of a call that the resume has skipped"
+"""The type name of the placeholder that such a call returns. An exception that names it is caused by the resume."""
 _NEVER_OURS = (OSError, MemoryError, StopIteration, Warning, ProgramError)
 _WRONG_CALL = re.compile(r"(\w+)\.(\w+)\(\) (got an unexpected keyword|got multiple values|takes|missing) ")
 _MAX_CAUSES = 10
@@ -34,6 +36,25 @@ def failure_of_lmres(error: BaseException) -> LmresError | None:
             return failure
         cause = cause.__cause__
     return None
+
+
+def failure_of_resume(error: BaseException, step: int, *, is_seeking: bool) -> ResumeError | None:
+    """Return what to report for an exception that the resume to ``step`` has caused, or None if it has another cause.
+
+    Args:
+        error: An exception of the program's code, or one with which the resume ends the program's calls.
+        step: That of the snapshot.
+        is_seeking: The setup has ended and the snapshot is not restored yet, so the resume has steered the program.
+    """
+    if _is_ours(type(error).__module__):
+        what = "it could not return to the beginning of the training loop"
+    elif is_seeking or SKIPPED_CALL in str(error):
+        what = f"code that it has rerun or steered has raised {type(error).__name__}: {error}"
+    else:
+        return None
+    failure = ResumeError(f"lmres could not resume at step {step}: {what}")
+    failure.__cause__ = None if _is_ours(type(error).__module__) else error
+    return failure
 
 
 def as_own(error: BaseException) -> LmresError:

@@ -87,7 +87,7 @@ SMALL = [
     *small("project/train.py"),
     *small("holds.py"),
     *small("groups.py", "turns, late, unused, static", ranks=3),
-    *small("groups.py", "hook", ranks=2, expected="unprotected"),
+    *small("groups.py", "hook", ranks=2),
     *small("gradients.py", "norms, inputs, averaged, noise, fused", ranks=2),
     *small("steps.py", "class, subclass, instance, method, hooks, scaled"),
     *small("hooks.py"),
@@ -181,6 +181,23 @@ BUILT = [
     *own("built", "sources.py", "sampler", edge=32, python="frameworks", imports=("torchdata.stateful_dataloader",)),
 ]
 
+FORMS = [
+    *own("forms", "entry_points.py", "library, retry, thread", ranks=2, edge=24),
+    *own("forms", "entry_points.py", "built_before, folds, loop_in_thread, pool", edge=24, kills=()),
+    *own("forms", "entry_points.py", "thread_per_epoch", way="recorded", expected="unprotected", kills=()),
+    *own("forms", "entry_points.py", "fire, click, typer, hydra, absl", edge=24, python="libraries", kills=(),
+        varies=["hydra/*"]),
+    *own("forms", "criterion.py", ranks=2),
+    *own("forms", "criterion.py", "learned", ranks=3, kills=()),
+    *own("forms", "late_objects.py", "local_class, hooks", edge=24),
+    *own("forms", "late_objects.py", "local_class epochs, imported, hooks epochs", edge=24, kills=()),
+    *own("forms", "communication_hooks.py", "power_sgd, local_sgd", ranks=2),
+    *own("forms", "communication_hooks.py", "error_feedback", ranks=2, kills=()),
+    *own("forms", "compressed_logs.py", edge=24, needs_files=True, varies=["log.*"]),
+    *own("forms", "followed_sweep.py", ranks=2, needs_files=True),
+    *own("forms", "followed_sweep.py", "optuna", ranks=2, needs_files=True, python="libraries", varies=["study.db"]),
+]
+
 NATIVE = [
     *own("native", "native.py", "--mode ddp, --mode ddp --workers 2, --mode fsdp2", ranks=2, edge=16),
     *own("native", "native.py", "--mode hsdp --epochs 5", ranks=4, edge=12),
@@ -269,6 +286,6 @@ TRAINERS = [
     replace(OPEN_CLIP, command="open_clip_main.py webdataset", **BY_CLOCK),
 ]
 
-FORKED = [*SMALL, *FAILING, *EFFECTS, *BUILT, *NATIVE, *FRAMEWORKS, *LIBRARIES, *TRAINERS]
+FORKED = [*SMALL, *FAILING, *EFFECTS, *BUILT, *FORMS, *NATIVE, *FRAMEWORKS, *LIBRARIES, *TRAINERS]
 ROWS = [*FORKED, *(replace(row, way="agents") for row in FORKED if row.kills)]
 assert len({row.name for row in ROWS}) == len(ROWS), "two rows have the same name"

@@ -78,7 +78,7 @@ def _crashed(session: WorkerSession, previous: ExceptHook, value: BaseException,
     with contextlib.suppress(Exception):
         from lmres.system.own_failure import failure_of_lmres
 
-        if (ours := failure_of_lmres(error)) is not None:
+        if (ours := failure_of_lmres(error) or _failure_of_resume(session, error)) is not None:
             error, value, trace = ours, ours, None
     with contextlib.suppress(Exception):
         _report(session, error, monotonic_ms, is_early=is_early)
@@ -101,6 +101,16 @@ def _crashed(session: WorkerSession, previous: ExceptHook, value: BaseException,
         session.hold()
     if leave is not None:
         raise leave
+
+
+def _failure_of_resume(session: WorkerSession, error: BaseException) -> Exception | None:
+    from lmres.system.own_failure import failure_of_resume
+
+    engine = session.attachment.engine if session.attachment is not None else None
+    is_internal = type(error).__module__.startswith("lmres.adapters.resume.")
+    if engine is None or not engine.resume_step or not (is_internal or _is_program_error(error)):
+        return None
+    return failure_of_resume(error, engine.resume_step, is_seeking=engine.phase == "seek")
 
 
 def _is_program_error(error: BaseException) -> bool:

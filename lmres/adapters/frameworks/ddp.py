@@ -1,6 +1,6 @@
 """Torch's ``DistributedDataParallel``: every rank has all parameters, and gradients are averaged in buckets.
 
-A communication hook may keep a state (PowerSGD). That state is not captured.
+A communication hook may keep a state (PowerSGD). That state is captured with the program's variables.
 
 DDP rebuilds its buckets once, in the order in which the first gradients became ready. With three or more ranks, a
 gradient's place in its bucket decides the order of its sum, and so its last bits. So the order is part of the state.
@@ -30,7 +30,6 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from lmres.adapters.spi.framework import Framework
-from lmres.errors import CaptureError
 from lmres.system.torch_names import NEWEST, OLDEST
 
 _known = weakref.WeakKeyDictionary[DistributedDataParallel, list[list[int]]]()
@@ -48,16 +47,16 @@ class Ddp(Framework):
     def why_replicas_differ(self, module: Module) -> str:
         if module._join_config.enable:
             return "with DDP's join(), its ranks may make different numbers of steps"
+        for _, state in module._comm_hooks:
+            is_averaging = state is None or isinstance(state, dist.ProcessGroup) or type(state).__name__ == "PowerSGDState"
+            if not is_averaging:
+                return f"its DDP communication hook has a state ({type(state).__name__}), and may not average all ranks"
         trained = sum(parameter.requires_grad for parameter in module._module_parameters)
         if hasattr(module, "reducer") and trained > len(module.reducer.get_backward_stats()):
             return "it trains parameters that were frozen when DDP wrapped the model, whose gradients are not averaged"
         return ""
 
     def internals(self, module: Module) -> object:
-        for _, state in module._comm_hooks:
-            if state is not None and not isinstance(state, torch.distributed.ProcessGroup):
-                kind = type(state).__name__
-                raise CaptureError(f"a communication hook of DDP keeps a state ({kind}), which is not captured")
         order = bucket_order(module)
         return [order, True] if order is not None else [coming_bucket_order(module), False]
 

@@ -104,7 +104,7 @@ class _Traced:
 
     def follow(self, frames: Sequence[FrameType]) -> None:
         self._frames = set(map(id, frames))
-        self._renewals[_MAIN, id(None)] = functools.partial(settrace, self._at_call)
+        self._renewals[get_ident(), id(None)] = functools.partial(settrace, self._at_call)
         if gettrace() in (None, self._at_call):
             for frame in frames:
                 frame.f_trace = self._at_event  # a debugger that has detached may have left its function here
@@ -153,7 +153,6 @@ def _call_by_tracer(actions: dict[tuple[int, int], Callable[[], None]]) -> Calla
     return functools.partial(next, map(operator.methodcaller("__call__"), chosen))
 
 
-_MAIN = get_ident()
 _RENEW = _Traced.renew.__code__
 Lines = _Monitored if sys.version_info >= (3, 12) else _Traced
 """``on_line(frame, line)`` is called before each line of such a frame, and when it returns."""

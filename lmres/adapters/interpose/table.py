@@ -218,7 +218,8 @@ REPLAY_WARNINGS = Patch(
 # -- after a failure ---------------------------------------------------------------------------------------------------
 
 SANDBOX = Patch(
-    "builtins.open io.open os.remove os.unlink os.rmdir os.mkdir os.rename os.replace",
+    "builtins.open io.open os.remove os.unlink os.rmdir os.mkdir os.rename os.replace"
+    " torch.serialization._open_zipfile_writer safetensors.torch.serialize_file",
     when="in a restarted worker, until its state is restored",
     purpose="keep the files that the loop has written",
     reason="an audit hook can refuse a call, but not give another file, or skip it",

@@ -38,6 +38,7 @@ class Tracing:
         self.only_names: Container[str] | None = None
         """If set, calls of functions with other names are not looked at, which is much faster."""
         self._is_paused = False
+        self._is_paused_for_token = False
         self._may_have_lost_frames = False
         """The guest has changed. It may have replaced or deleted the trace functions of running frames."""
         self._is_unwinding = False
@@ -95,6 +96,21 @@ class Tracing:
             self._adopt_guest()
         elif self._is_owner():
             self._install()
+
+    def may_pause(self) -> bool:
+        """Return whether a pause would let the program run at full speed."""
+        return self._guest is None and self._is_owner()
+
+    def pause_for(self, token: EndsPause) -> None:
+        """Pause until ``token`` is freed, or until ``end_pause``."""
+        token.tracing = self
+        self._is_paused_for_token = True
+        self.keep_on(is_paused=True)
+
+    def end_pause(self) -> None:
+        if self._is_paused_for_token and get_ident() == self._thread:
+            self._is_paused_for_token = False
+            self.keep_on()
 
     def expect_guest(self) -> None:
         """Take the trace function back right after C code has set it, as ``coverage`` does. Call this on the audit
@@ -185,7 +201,7 @@ class Tracing:
         is_wanted = self.only_names is None or frame.f_code.co_name in self.only_names
         if not is_wanted and self._guest is None and not self._may_have_lost_frames:
             return None
-        if not self.is_on:  # the program has saved this function, and has set it again
+        if not self.is_on or get_ident() != self._thread:  # the program has saved this function, or the tracing has moved
             settrace(self._guest)
             return None if self._guest is None else self._guest(frame, event, argument)
         if frame.f_globals is _GLOBALS:  # a debugger must not stop in the function that has just attached it
@@ -209,6 +225,15 @@ class Tracing:
             local.theirs = theirs or local.theirs
             self._running[id(frame)] = local
             local.attach(frame)
+
+
+class EndsPause:
+    """Base class of the tokens for ``Tracing.pause_for``. It lives in this module, whose frames no debugger sees."""
+
+    tracing: Tracing
+
+    def __del__(self) -> None:
+        self.tracing.end_pause()
 
 
 class _Local:

@@ -13,10 +13,10 @@ from dataclasses import dataclass
 PATIENCE = 8
 TRIES = 3
 KEPT = 64
-STEPLESS_FORWARDS = 1000
-"""More forwards than any program accumulates gradients over."""
+STEPLESS_BACKWARDS = 10_000
+"""More backwards than any program accumulates gradients over."""
 STEPLESS = (
-    f"{STEPLESS_FORWARDS} training forwards ran without a step of a torch.optim optimizer, so the steps of this program"
+    f"{STEPLESS_BACKWARDS} backward passes ran without a step of a torch.optim optimizer, so the steps of this program"
     " cannot be counted. Use a torch.optim optimizer, or let the program save checkpoints"
 )
 CROSSED = (
@@ -56,7 +56,7 @@ class Boundaries:
         return self._was_crossed or not 0 < optimizers <= len(self._stepped)
 
     def count_stepless(self) -> int:
-        """Count a training forward before the first optimizer step. Return how many there have been."""
+        """Count a backward before the first optimizer step. Return how many there have been."""
         self._stepless += 1
         return self._stepless
 

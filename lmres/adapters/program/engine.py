@@ -28,7 +28,8 @@ from typing import Any, Protocol, TypeVar
 
 import torch
 
-from lmres.adapters.program.boundaries import CROSSED, STEPLESS, STEPLESS_FORWARDS, Boundaries
+from lmres.adapters.interpose import training_thread
+from lmres.adapters.program.boundaries import CROSSED, STEPLESS, STEPLESS_BACKWARDS, Boundaries
 from lmres.adapters.program.loop_end import Exit
 from lmres.adapters.program.registry import ProgramObjects, Roots, WeakRegistry
 from lmres.adapters.program.route import LoopWatch
@@ -39,17 +40,23 @@ from lmres.adapters.runtime.profiling import profiled
 from lmres.adapters.runtime.steps import Rounds
 from lmres.adapters.spi.engine import Phase
 from lmres.adapters.spi.released import ReleasedEngine
+from lmres.adapters.variables.scopes import stack
 from lmres.errors import ResumeError
 from lmres.system.torch_names import describe
 
 _R = TypeVar("_R")
 
 ROUND_BEGAN = "steps before the present round of the outermost loop"
-"""A key of ``learned``."""
+SETUP_DEPTH = "frames that run only setup loops"
+"""Keys of ``learned``."""
 BLIND_STEPS = 3
 BLIND = (
-    "optimizer steps ran without a training forward of a module: the forward is probably inside a compiled or"
-    " transformed function. Compile the module instead, or let the program save checkpoints"
+    "optimizer steps ran without a visible forward of a module. The program calls no module, or calls it inside a"
+    " compiled or transformed function. Call or compile the module itself, or let the program save checkpoints"
+)
+SEVERAL_THREADS = (
+    "the training is spread over several threads, whose positions cannot be restored together. Run the whole training"
+    " loop in one thread, or let the program save checkpoints"
 )
 ASIDE = 1 << 30  # more than any depth of calls
 Arguments = tuple[Sequence[object], Mapping[str, object]]
@@ -119,12 +126,13 @@ class Ending(Protocol):
 
 
 class _Ours:
-    """Marks code of the main thread as not the program's own while entered. ``limit`` bounds the time of such code."""
+    """Marks code of the training thread as not the program's own while entered. ``limit`` bounds the time of such code."""
 
-    __slots__ = ("_engine", "_main", "limit", "on_change")
+    __slots__ = ("_engine", "limit", "on_change")
 
     def __init__(self, engine: ProgramEngine, limit: AbstractContextManager[None]) -> None:
-        self._engine, self._main, self.limit = engine, threading.get_ident(), limit
+        self._engine = engine
+        self.limit = limit
         self.on_change: Callable[[], None] | None = None
 
     def watch(self, on_change: Callable[[], None] | None) -> None:
@@ -132,19 +140,19 @@ class _Ours:
         self.on_change = on_change
 
     def __enter__(self) -> None:
-        if threading.get_ident() == self._main:
+        if threading.get_ident() == training_thread.ident:
             self._engine.inside += 1
             if self.on_change is not None:
                 self.on_change()
 
     def __exit__(self, *error: object) -> None:
-        if threading.get_ident() == self._main:
+        if threading.get_ident() == training_thread.ident:
             self._engine.inside -= 1
             if self.on_change is not None:
                 self.on_change()
 
     def changed(self) -> None:
-        if self.on_change is not None and threading.get_ident() == self._main:
+        if self.on_change is not None and training_thread.is_current():
             self.on_change()
 
 
@@ -231,7 +239,27 @@ class ProgramEngine(ReleasedEngine):
         return self.rounds.started_at
 
     def outside(self) -> bool:
-        return self.inside == 0 and threading.get_ident() == self.ours._main
+        return self.inside == 0 and threading.get_ident() == training_thread.ident
+
+    def meet_thread(self, *, builds_optimizer: bool = False) -> None:
+        """Handle a training forward, or the creation of an optimizer, outside the training thread.
+
+        That thread takes over if no training loop has begun. A forward counts only in the main thread or in code that
+        names a backward, so that a thread which only evaluates or acts with the model is left alone.
+        """
+        has_begun = self.loops.has_begun or self.phase == "seek" or self.steps > 1
+        if self.inside >= ASIDE or (has_begun and (training_thread.is_main() or builds_optimizer)):
+            return
+        is_main = threading.current_thread() is threading.main_thread()
+        if not (builds_optimizer or (is_main and not has_begun) or _names_backward(sys._getframe())):
+            return
+        if not has_begun:
+            if not self.inside:
+                training_thread.claim()
+            return
+        self.refused = SEVERAL_THREADS  # the training thread acts on it after its next step
+        if all(thread.ident != training_thread.ident for thread in threading.enumerate()):
+            training_thread.claim()
 
     @property
     def roots(self) -> Roots:
@@ -248,6 +276,7 @@ class ProgramEngine(ReleasedEngine):
     def recall(self, learned: dict[str, Any], lost_times: Sequence[tuple[float, float]]) -> None:
         """Take over what the earlier process knew."""
         self.learned, self.lost_times = learned, lost_times
+        self.loops.setup.max_depth = learned.get(SETUP_DEPTH, 0)
 
     def aim_at(self, step: int) -> None:
         self.resume_step = step
@@ -284,6 +313,7 @@ class ProgramEngine(ReleasedEngine):
         is_judged = self.resumer is not None  # after the next step, which needs protection until then
         self.phase, self.resumer, self.steps = "live", None, step
         self.rounds.start_at(step, stepped)
+        self.loops.setup.remember_variables(sys._getframe())
         if not is_judged:
             self._give_up_if_refused()
         elif self.checkpointer is not None:
@@ -311,12 +341,18 @@ class ProgramEngine(ReleasedEngine):
             self.checkpointer.forget()
         if not self.rounds.has_forward:
             self._first_forward(sys._getframe(1), arguments)
-        elif not self.rounds.attempts and self.boundaries.count_stepless() >= STEPLESS_FORWARDS and self.is_protected:
-            self.give_up(STEPLESS)
         if self.checkpointer is not None:
             self.checkpointer.at_work()
         if self.skips and self.phase == "live":
             self.tried("its buffers cannot be kept", self.skips.at_forward, self.steps)
+
+    def backward(self, tensors: Sequence[torch.Tensor], *, is_of_loss: bool) -> None:
+        """Handle the start of a backward from these tensors. ``is_of_loss``: it adds to the gradients."""
+        is_before_steps = is_of_loss and self.is_protected and not self.rounds.attempts
+        if is_before_steps and self.boundaries.count_stepless() >= STEPLESS_BACKWARDS:
+            self.give_up(STEPLESS)
+        if self.checkpointer is not None:
+            self.checkpointer.at_backward(tensors, is_of_loss=is_of_loss)
 
     def _first_forward(self, frame: FrameType, arguments: Arguments) -> None:
         is_in_loop = bool(self.tried("its loops cannot be inspected", self.loops.at_forward, frame))
@@ -367,8 +403,7 @@ class ProgramEngine(ReleasedEngine):
             self.refuse("an optimizer step is part of a CUDA graph, where the state cannot be captured")
             return
         self.rounds.attempts += 1
-        watches = self.is_protected and self.resumer is None
-        is_in_loop = self.tried("its loops cannot be inspected", self.loops.at_step, sys._getframe(1), watches)
+        is_in_loop = self.tried("its loops cannot be inspected", self._locate_step, sys._getframe(1))
         if self.resumer is not None:
             if is_in_loop:
                 self.rounds.add(id(optimizer))
@@ -396,6 +431,18 @@ class ProgramEngine(ReleasedEngine):
         if self.replica is not None or (self.checkpointer is not None and self.checkpointer.wants_head(self.steps)):
             self.stop_at_head()
         self.loops.end.renew()
+
+    def _locate_step(self, frame: FrameType) -> bool:
+        """Return whether the step that ends in this frame is in a training loop."""
+        loops = self.loops
+        if self.phase != "seek":
+            loops.check_setup_loops(frame, is_at_step=True)
+        is_in_loop = loops.at_step(frame, self.is_protected and self.resumer is None)
+        if not self.resume_step and loops.end.is_watching:
+            self.learned.setdefault(ROUND_BEGAN, self.steps)
+        if (loops.is_driven_from_outside or not loops.has_begun) and self.steps and not training_thread.is_main():
+            self.refused = SEVERAL_THREADS
+        return is_in_loop
 
     def is_skipped(self, optimizer: torch.optim.Optimizer | None) -> bool:
         """Return whether the step that this optimizer is about to make is skipped. None: it is inside a framework's."""
@@ -478,3 +525,7 @@ class ProgramEngine(ReleasedEngine):
             return
         self.checkpointer = None
         self._on_problem(reason)
+
+
+def _names_backward(frame: FrameType) -> bool:
+    return any("backward" in name for each in stack(frame) for name in each.f_code.co_names)

@@ -12,6 +12,7 @@ import threading
 from collections.abc import Callable
 from types import FrameType
 
+from lmres.adapters.interpose import training_thread
 from lmres.errors import LmresError
 
 SIGNAL = int(signal.SIGRTMAX) - 4
@@ -55,7 +56,7 @@ class Limits:
     def _count(self) -> None:
         pause = threading.Event()
         while not pause.wait(TICK_S):
-            if self._depth:
+            if self._depth and training_thread.is_main():  # Python runs signal handlers only there
                 self._spent_s += TICK_S
                 if self._spent_s >= self._seconds:
                     signal.pthread_kill(self._main, SIGNAL)

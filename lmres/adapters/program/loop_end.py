@@ -81,6 +81,10 @@ class LoopEnd:
         if has_arrived:
             self._at_line(loops[0][0], loops[0][0].f_lineno)
 
+    @property
+    def is_watching(self) -> bool:
+        return bool(self._watched)
+
     def stop(self) -> None:
         self._key, self._watched = [], []
         self._lines.stop()

@@ -9,20 +9,21 @@ from __future__ import annotations
 import functools
 import inspect
 import sys
-import threading
-from collections.abc import Callable, Iterator, Sequence
+import weakref
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
 import torch
 from torch.compiler import is_compiling
+from torch.nn.modules.module import register_module_parameter_registration_hook
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from torch.utils import _pytree as pytree
 
-from lmres.adapters.interpose import compiled_steps, patches, table
+from lmres.adapters.interpose import compiled_steps, patches, table, training_thread
 from lmres.adapters.interpose.imports import when_imported
-from lmres.adapters.program.engine import ProgramEngine
+from lmres.adapters.program.engine import ASIDE, ProgramEngine
 from lmres.adapters.program.registry import WeakRegistry
 from lmres.adapters.program.tuning import settings_of
 from lmres.adapters.runtime.steps import around_steps
@@ -35,28 +36,89 @@ _CREATES_GRAPH = 3
 """The place of ``create_graph`` among the arguments of a backward."""
 
 
+@dataclass(slots=True)
+class _OuterCall:
+    """A call of a module that may call a model which is not one of its submodules, as ``criterion(model, batch)``."""
+
+    module: torch.nn.Module
+    parts: frozenset[int] | None
+    """The ids of its submodules. None until it first calls a module."""
+    has_called_model: bool = False
+
+
 class ForwardPatch:
-    """Patches the forwards of the modules that the program calls, not of the modules inside them."""
+    """Patches the forwards of modules. It reports each model's forward, but not those of its submodules."""
 
     def __init__(self, engine: ProgramEngine) -> None:
         original = torch.nn.Module.__call__
         transformed, traced = torch._C._functorch.peek_interpreter_stack, torch._C._get_tracing_state
-        main = threading.get_ident()
         self._engine = engine
         self._within = False
+        self._outer: _OuterCall | None = None
+        self._parts: dict[int, frozenset[int]] = {}
+        self._self_contained = WeakRegistry()
+        """Models that called no other model in their first forward. Calls inside them are not inspected."""
         patch = self
 
         # With stacks, torch.profiler takes the variable ``self`` of this function for the module, without a check.
         @patches.replacing(table.FORWARDS, torch.nn.Module, "__call__")
         def __call__(self: torch.nn.Module, *args: object, **kwargs: object) -> object:
-            if is_compiling() or engine.inside or threading.get_ident() != main or transformed() is not None:
+            if is_compiling() or (engine.inside and patch._outer is None):
                 return original(self, *args, **kwargs)
-            if traced() is None:
-                patch.begin(self, args, kwargs)
-            with engine.ours:
-                result = original(self, *args, **kwargs)
-            patch.end(self, result)
+            if transformed() is not None or not patch._is_outermost(self):
+                return original(self, *args, **kwargs)
+            enclosing, patch._outer = patch._outer, None
+            try:
+                if traced() is None:
+                    patch._enter(self, args, kwargs)
+                with engine.ours:
+                    result = original(self, *args, **kwargs)
+                patch._leave(self, result)
+            finally:
+                patch._outer = enclosing
             return result
+
+    def _is_outermost(self, module: torch.nn.Module) -> bool:
+        """Return whether the program calls this module in the training thread, or an outer module calls a model."""
+        engine, outer = self._engine, self._outer
+        if not training_thread.is_current():
+            is_settled = engine.refused or (engine.loops.has_begun and training_thread.is_main())
+            if not is_settled and torch.is_grad_enabled() and self._is_optimized(module):
+                engine.meet_thread()
+            return engine.outside()
+        if not engine.inside:
+            return True
+        if outer is None or engine.inside >= ASIDE or torch._C._current_graph_task_id() != -1:
+            return False
+        if outer.parts is None:
+            outer.parts = self._parts[id(outer.module)] = frozenset(map(id, outer.module.modules()))
+            weakref.finalize(outer.module, self._parts.pop, id(outer.module), None)
+        if id(module) in outer.parts or not (module in engine.roots or self._is_optimized(module)):
+            return False
+        outer.has_called_model = True
+        return True
+
+    def _is_optimized(self, module: torch.nn.Module) -> bool:
+        """Return whether a module has trainable parameters that an optimizer holds, itself or as master copies."""
+        trained = {id(each) for each in module.parameters() if _is_trained(each) and each.is_leaf}
+        if not trained or not self._engine.roots:
+            return bool(trained)
+        return not trained.isdisjoint(map(id, self._engine.objects.parameters(())))
+
+    def _enter(self, module: torch.nn.Module, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
+        if self._engine.inside:
+            self._engine.as_program(self.begin, module, args, kwargs)
+        else:
+            self.begin(module, args, kwargs)
+        may_matter = torch.is_grad_enabled() or self._engine.resumer is not None
+        if may_matter and not self._within and module not in self._self_contained:
+            self._outer = _OuterCall(module, self._parts.get(id(module)))
+
+    def _leave(self, module: torch.nn.Module, result: object) -> None:
+        outer = self._outer
+        if outer is not None and not outer.has_called_model and module in self._engine.roots:
+            self._self_contained.use(module, 0)
+        self.end(module, result)
 
     def begin(self, module: torch.nn.Module, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
         """Tell the engine that a forward begins."""
@@ -132,7 +194,10 @@ def patch_steps(engine: ProgramEngine) -> None:
             patches.wrap(table.SKIPPED_STEPS, torch.amp.GradScaler, "step", functools.partial(_scaled_step, engine))
 
     def optimizer_built(made: Optimizer) -> None:
+        if not training_thread.is_current():
+            engine.meet_thread(builds_optimizer=True)
         built(objects.optimizers, made)
+        engine.loops.setup.note_optimizer(made, has_trained=engine.loops.has_begun)
         if not type(made).__module__.startswith("torch.optim."):
             for kind in set(type(made).__mro__[1:]) - bases:
                 bases.add(kind)
@@ -150,6 +215,11 @@ def patch_steps(engine: ProgramEngine) -> None:
         else:
             inner.optimizer = optimizer
 
+    def parameter_built(*_: object) -> None:
+        if not is_compiling():
+            engine.loops.setup.note_parameter()
+
+    register_module_parameter_registration_hook(parameter_built)
     bases: set[type] = {torch.optim.Optimizer}
     counted = functools.partial(_step, engine, inner)
     around_steps(counted)
@@ -180,12 +250,12 @@ def _after_init(row: table.Patch, kind: type[object], then: Callable[[Any], None
 def _count_backwards(engine: ProgramEngine, inner: _InnerStep) -> None:
     """Optimizers may step during a backward, in hooks. Then that backward counts as the step. A program without
     optimizers changes its parameters itself, so each backward counts as a step, except one that creates a graph."""
-    main, original = threading.get_ident(), torch.autograd._engine_run_backward
+    original = torch.autograd._engine_run_backward
     stepping: set[tuple[int, int]] = set()
 
     @patches.replacing(table.BACKWARDS, torch.autograd, "_engine_run_backward")
     def call(*args: Any, **kwargs: object) -> object:
-        if is_compiling() or engine.inside or threading.get_ident() != main:
+        if is_compiling() or not engine.outside():
             return original(*args, **kwargs)
         caller = sys._getframe(1)
         while caller.f_back is not None and module_of(caller).startswith(("torch.", "lmres.")):
@@ -193,7 +263,7 @@ def _count_backwards(engine: ProgramEngine, inner: _InnerStep) -> None:
         site = id(caller.f_code), caller.f_lasti
         if site in stepping:
             engine.before_step()
-        _begin_backward(engine, args[0], is_of_loss=bool(kwargs.get("accumulate_grad")))
+        engine.backward(args[0], is_of_loss=bool(kwargs.get("accumulate_grad")))
         inner.optimizer = None
         with engine.ours:
             result = original(*args, **kwargs)
@@ -212,11 +282,6 @@ def _count_backwards(engine: ProgramEngine, inner: _InnerStep) -> None:
         return result
 
 
-def _begin_backward(engine: ProgramEngine, tensors: Sequence[torch.Tensor], *, is_of_loss: bool) -> None:
-    if engine.checkpointer is not None:
-        engine.checkpointer.at_backward(tensors, is_of_loss=is_of_loss)
-
-
 def _is_own(function: object) -> bool:
     code = getattr(function, "__code__", None)
     return code is not None and is_program(code.co_filename)
@@ -232,7 +297,7 @@ def _breaks_graph(step: Callable[..., object]) -> bool:
 
 
 def _step(engine: ProgramEngine, inner: _InnerStep, original: Callable[..., Any]) -> Callable[..., object]:
-    main, own = threading.get_ident(), inspect.unwrap(original, stop=_is_own)
+    own = inspect.unwrap(original, stop=_is_own)
     calls_another = _is_own(own) and any("step" in each.co_names for each in (own.__code__, *inner_code(own.__code__)))
     # The forwards in such a step are the program's, and so are those in its wrapper around a step of torch.
     is_outer = calls_another or (_is_own(own) and own.__code__.co_name != "step")
@@ -243,7 +308,7 @@ def _step(engine: ProgramEngine, inner: _InnerStep, original: Callable[..., Any]
             result = None if is_traced_whole and inner.skips_compiled else original(self, *args, **kwargs)
             compiled_steps.note(self)
             return result
-        if engine.inside or threading.get_ident() != main:
+        if not engine.outside():
             inner.optimizer = self
             return None if not inner.has_outer and engine.is_skipped(None) else original(self, *args, **kwargs)
         changing = None if calls_another else self
@@ -300,5 +365,5 @@ def _scaled_step(engine: ProgramEngine, original: Callable[..., object]) -> Call
 
 
 # These call no code of the program, so the compiler need not look at the functions of torch that they call.
-for _ours in (ForwardPatch.begin, ForwardPatch.end, _begin_backward):
+for _ours in (ForwardPatch._is_outermost, ForwardPatch._enter, ForwardPatch._leave, ForwardPatch.begin, ForwardPatch.end, ProgramEngine.backward):
     patches.untraced(_ours.__code__, all_below=True)

@@ -19,11 +19,12 @@ import torch
 
 from lmres.adapters.interpose.tracing import OnEvent, Tracing
 from lmres.adapters.program.loop_end import Exit, LoopEnd
+from lmres.adapters.program.setup_loops import SetupLoops
 from lmres.adapters.program.source import SourceLoop, Statement, Text, function_of
 from lmres.adapters.variables import frames
 from lmres.adapters.variables.bytecode import flow_of
 from lmres.adapters.variables.nodes import NUMBERS
-from lmres.adapters.variables.scopes import is_program, scope_of, stack
+from lmres.adapters.variables.scopes import is_program, scope_of, setup_depth, stack
 
 MAX_PLACES = 1024
 NO_LOOP = "the steps are not made by a for or while loop"
@@ -74,6 +75,7 @@ class StackPlace:
 
     loops: Sequence[Running]
     problem: str
+    setup_loops: Sequence[Site] = ()
 
 
 def calls_to(frame: FrameType) -> list[tuple[FrameType, Statement]]:
@@ -89,15 +91,22 @@ def _place(innermost: FrameType) -> StackPlace:
         depths[id(frame)], frame = len(depths), frame.f_back
     running, loops, problems = stack(innermost), [], []
     calls: list[Text] = []
+    setup_loops = []
+    setup_frames = setup_depth(running)
     for at, each in enumerate(running):
         function = function_of(each)
         for loop in function.running(each) if each.f_code not in WITHIN_A_STEP else ():
-            loops.append(Running(Site(tuple(calls), loop.statement.text), loop, each.f_code, depths[id(each)]))
+            site = Site(tuple(calls), loop.statement.text)
+            if at < setup_frames:
+                setup_loops.append(site)
+            else:
+                loops.append(Running(site, loop, each.f_code, depths[id(each)]))
         if (statement := function.statement_at(each.f_lineno or 0)) is not None:
             calls.append(statement.text)
         if problem := _problem(each, running[at + 1 :]):
             problems.append((len(loops), problem))
-    return StackPlace(loops, next((problem for before, problem in problems if before < len(loops) or not loops), ""))
+    first_problem = next((problem for before, problem in problems if before < len(loops) or not loops), "")
+    return StackPlace(loops, first_problem, setup_loops)
 
 
 def _problem(frame: FrameType, inner: Sequence[FrameType]) -> str:
@@ -141,7 +150,14 @@ class LoopWatch:
         self.training: Sequence[Running] = ()
         """The loops of the last step, outermost first."""
         self.end = LoopEnd(self._left, on_header)
+        self.setup = SetupLoops(self._forget_places)
+        self.has_begun = False
+        """A training forward has run in a training loop."""
+        self.is_driven_from_outside = False
+        """The outermost loop has begun again, and no loop on this thread's stack has called it."""
         self._on_left = on_left
+        self._on_header = on_header
+        self._last_step: StackPlace | None = None
         self._exit: Exit | None = None
         self._places: dict[tuple[int, ...], StackPlace] = {}
         self._with_forwards: set[Site] = set()
@@ -160,23 +176,52 @@ class LoopWatch:
             each = each.f_back
         if (found := self._places.get(tuple(key))) is None:
             if len(self._places) >= MAX_PLACES:
-                self._places.clear()
-                self._known.clear()
+                self._forget_places()
             found = self._places[tuple(key)] = _place(frame)
         return found
+
+    def _forget_places(self) -> None:
+        self._places.clear()
+        self._known.clear()
+
+    def check_setup_loops(self, frame: FrameType, *, is_at_step: bool = False) -> None:
+        """Look whether a setup loop has repeated. Do not call this while a resume writes the variables."""
+        before = self.setup.calls
+        is_repeated = False
+        if is_at_step:
+            self.setup.follow_sweep()
+            is_repeated = (self.has_left or not self.training) and self._has_begun_again(self.place(frame))
+            self.is_driven_from_outside |= is_repeated and not before
+        self.setup.check(frame, is_repeated=is_repeated)
+        if self.setup.calls != before:
+            self._on_header()
+
+    def _has_begun_again(self, place: StackPlace) -> bool:
+        """Return whether a step is in an outermost loop that has ended, or repeats the last step without any loop."""
+        if place.loops:
+            return self.has_left and place.loops[0].site in self._stepped
+        return place is self._last_step
 
     def at_forward(self, frame: FrameType) -> bool:
         """Note a training forward. Return whether it is in a loop."""
         place = self.place(frame)
+        if not self.has_begun and (place.loops or place.setup_loops):
+            self.setup.at_forward(frame)
+            place = self.place(frame)
+            if not place.loops:
+                self.check_setup_loops(frame)
+                place = self.place(frame)
+            self.has_begun = bool(place.loops)
         if id(place) not in self._known:
             self._known.add(id(place))
             self._with_forwards.update(each.site for each in place.loops)
+            self._with_forwards.update(place.setup_loops)
         return bool(place.loops)
 
     def at_step(self, frame: FrameType, watches_end: bool = False) -> bool:
         """Note an optimizer step. Return whether it is in a loop with training forwards."""
         self.has_left = False
-        place = self.place(frame)
+        place = self._last_step = self.place(frame)
         training = [each for each in place.loops if each.site in self._with_forwards]
         self.problem = place.problem or ("" if training else NO_LOOP)
         if not frames.has_known_layout():
@@ -214,7 +259,8 @@ class LoopWatch:
 
     def watch_end(self) -> None:
         """Watch the loop in which a new process has just arrived. It may end before its next step."""
-        for frame in (running := stack(sys._getframe())):
+        running = stack(sys._getframe())
+        for frame in running[setup_depth(running) :]:
             if loops := [loop for loop in function_of(frame).loops if loop.has(frame.f_lineno or 0)]:
                 self.end.watch([(frame, loops[0])], has_arrived=frame is running[-1])
                 self.end.renew()
@@ -232,6 +278,7 @@ class LoopWatch:
 
     def route(self, frame: FrameType) -> tuple[Route, list[Mapping[str, object]]]:
         """Return the route to this head, and what each ended loop had assigned at its last step."""
+        self.check_setup_loops(frame)
         running = [each.site for each in self.place(frame).loops]
         leaving = None
         if self._exit is not None:

@@ -4,10 +4,10 @@ The *structure* is what decides which code runs: the classes of the modules and 
 hooks of modules, parameters and optimizers, and the parameter groups. A new process can lack a change although all
 variables are restored, since a library may keep it where no walk looks. So each snapshot lists the changes. If they are
 others than in the snapshot before, that one's variables are kept too: a new process can run the rounds in between.
+The same holds for the ``late_objects``.
 """
 
 import base64
-import functools
 import weakref
 import zlib
 from collections import Counter
@@ -18,25 +18,17 @@ import torch
 
 from lmres.adapters.capture.program import class_name, walk
 from lmres.adapters.program.engine import ProgramEngine
+from lmres.adapters.program.late_objects import LateObjects
 from lmres.adapters.program.route import Route
-from lmres.adapters.variables import nodes
+from lmres.adapters.variables import late_hooks, nodes
 from lmres.adapters.variables.names import REPORTERS
 from lmres.adapters.variables.walk import Walk
 
 BUILDING = "rounds that have changed the structure"
 """A key of ``learned``."""
 MAX_STRETCHES = 8
-MAX_COPIES = 3
-"""Of one hook. A library may add it again in each step, as TRL's DPO does. If that matters, a repeated step differs."""
-_HOOKS = {
-    "_forward_pre_hooks": "forward pre-hook",
-    "_forward_hooks": "forward hook",
-    "_backward_pre_hooks": "backward pre-hook",
-    "_backward_hooks": "backward hook",
-    "_optimizer_step_pre_hooks": "step pre-hook",
-    "_optimizer_step_post_hooks": "step hook",
-}
-_HOOKS_OF_TENSORS = ("_backward_hooks", "_post_accumulate_grad_hooks")
+LATE_OBJECT = "an object of the loop"
+"""The name of each change that stands for one kind of ``late_objects``."""
 
 
 class StructureChange(NamedTuple):
@@ -81,7 +73,12 @@ class Structure:
         self._last: Stretch | None = None
         """The beginning of the next stretch: the last snapshot that was taken or restored."""
         self._engine = engine
+        self._late_objects = LateObjects()
         self._first: weakref.WeakKeyDictionary[object, str] = weakref.WeakKeyDictionary()
+
+    def end_setup(self) -> None:
+        self._late_objects = LateObjects()
+        late_hooks.end_setup()
 
     def go_on(self, restored: Stretch) -> None:
         """Let the next stretch begin at a restored snapshot."""
@@ -119,6 +116,9 @@ class Structure:
         known = {each.result: each for each in last.changes} if last is not None else {}
         found = sorted({known.get(each.result, each) for each in self.look(walked)})  # a restore may have made them
         changes = [each for each in found if each.first != each.now]
+        # A kind of object stays in the list after it has gone, so one that comes and goes costs a single stretch.
+        late = self._late_objects.labels(walked).union(late_labels(last.changes if last is not None else ()))
+        changes += [StructureChange(LATE_OBJECT, "", label) for label in sorted(late)]
         has_rounds = last is not None and last.step < engine.steps and last.route.running and route.running
         if last is not None and has_rounds and not route.exit and changes != list(last.changes):
             stretches = unpack(engine.learned.get(BUILDING, ""))
@@ -139,19 +139,29 @@ class Structure:
         lacking = [
             each
             for each in changes
-            if each.result not in present and (not has_new_settings or (each.name, each.first) in present)
+            if each.name != LATE_OBJECT and each.result not in present and (not has_new_settings or (each.name, each.first) in present)
         ]
         found = [f"{each.name} was {each.now}, is {texts.get(each.name, 'absent')}" for each in lacking]
         more = [each for each in here if each.first not in ("", each.now) and each.result not in wanted]
         return found + [f"{each.name} has become {each.now}" for each in more if not (has_new_settings or found)]
 
 
+def late_labels(changes: Sequence[StructureChange]) -> set[str]:
+    return {each.now for each in changes if each.name == LATE_OBJECT}
+
+
+def lacks_objects(changes: Sequence[StructureChange], captured: nodes.Graph, present: nodes.Graph) -> bool:
+    """Return whether a captured graph has a kind of ``late_objects`` that this process has not created yet."""
+    lacking = late_labels(changes).difference(node.label for node in present)
+    return any(node.label in lacking for node in captured)
+
+
 def _describe(part: torch.nn.Module | torch.optim.Optimizer) -> str:
     own = vars(part)
-    found = [f"{kind} {each}" for name, kind in _HOOKS.items() if own.get(name) for each in _names(own[name])]
+    found = [f"{kind} {each}" for name, kind in late_hooks.OF_MODULES_AND_OPTIMIZERS.items() if own.get(name) for each in _names(own[name])]
     if isinstance(part, torch.nn.Module):
         tensors = [each for each in part._parameters.values() if each is not None]
-        hooks = (getattr(each, name, None) for each in tensors for name in _HOOKS_OF_TENSORS)
+        hooks = (getattr(each, name, None) for each in tensors for name in late_hooks.OF_TENSORS)
         found += [f"gradient hook {each}" for held in hooks if held for each in _names(held)]
         found += [f"child {class_name(each)}" for each in part._modules.values() if each is not None]
         if "forward" in own and getattr(own["forward"], "__func__", None) is not getattr(type(part), "forward", None):
@@ -167,12 +177,11 @@ def _describe(part: torch.nn.Module | torch.optim.Optimizer) -> str:
 
 def _names(hooks: Mapping[int, object]) -> Iterator[str]:
     for name, count in Counter(map(_name, hooks.values())).items():
-        yield from [name] * min(count, MAX_COPIES)
+        yield from [name] * min(count, late_hooks.MAX_COPIES)
 
 
 def _name(function: object) -> str:
     """Return the name of a hook; an empty one if it is ours, or only reports."""
-    inner = function.func if isinstance(function, functools.partial) else function
-    named = inner if hasattr(inner, "__code__") else type(inner)
+    named = late_hooks.definition_of(function)
     is_left_out = str(named.__module__).partition(".")[0] in ("lmres", *REPORTERS)
     return "" if is_left_out else str(getattr(named, "__qualname__", "?"))

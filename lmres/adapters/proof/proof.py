@@ -154,12 +154,14 @@ class ResumeProof:
         if self._is_strict and self.findings.differences and not self.findings.faults:
             self._lower(self.findings.differences)
 
-    def elsewhere(self, step: int, captured: int) -> None:
+    def elsewhere(self, step: int, captured: int, problem: str = "") -> None:
         """Report after the next step that the program has continued from its own checkpoint of ``step``, and not from
-        the snapshot of the step ``captured``."""
+        the snapshot of the step ``captured``. ``problem``: why that snapshot cannot be used."""
         self._comparison.forget()
         reason = f"the program's own checkpoint (step {step}) is newer than the captured state (step {captured})"
-        if step == captured:
+        if problem:
+            reason = f"{problem}, so the program continues from its own checkpoint of step {step}"
+        elif step == captured:
             reason = f"the program has left its loop early at step {step}, and decides with its own checkpoint"
         self._after_step = lambda: self._report.returned("own_checkpoint", step, reason, "none")
 

@@ -17,6 +17,7 @@ from lmres.errors import ResumeError
 
 BEGINS, NAMES, SAVED = "lmres/begins", "lmres/names", "lmres/saved"
 FETCHING, BAD_LOSS, HAS_LOSS = "lmres/fetching", "lmres/bad loss", "lmres/has loss"
+SWEEP = "lmres/sweep"
 MAX_NAMED = 16
 LATE_BY = 1.1
 WAIT = timedelta(seconds=20)
@@ -112,6 +113,19 @@ def note_fetching() -> None:
     if has_others():
         with contextlib.suppress(RuntimeError):  # without the store they do not wait either
             _store().add(FETCHING, 1)
+
+
+def announce_sweep() -> None:
+    """Tell the other ranks that this one runs the loop of a sweep. They can know it after their next step."""
+    with contextlib.suppress(RuntimeError):  # a rank has died, which the agents handle
+        if has_others():
+            _store().set(SWEEP, "yes")
+
+
+def has_sweep() -> bool:
+    with contextlib.suppress(RuntimeError):
+        return has_others() and bool(_store().check([SWEEP]))
+    return False
 
 
 def own() -> int:

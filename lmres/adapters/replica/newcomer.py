@@ -167,6 +167,7 @@ class Newcomer:
 
     def at_first_loop(self, frame: FrameType) -> None:
         with self._failing():
+            self._parts.engine.loops.setup.at_first_loop(frame)
             self._end_set_up(frame)
             self._sandbox.begin()
 

@@ -47,6 +47,11 @@ class Arrival:
         if self._own_flags is None and (stop := self._attempt.stop).cause == "clock":
             self._own_flags = self_stop.small_values(self._attempt.contents.walk(scopes(frame)), stop.names)
 
+    def put_back_own_flags(self, frame: FrameType) -> None:
+        """Undo a write for the flags and clocks that ``keep_own_flags`` has kept. Any loop may test them."""
+        if self._own_flags is not None:
+            self_stop.refresh(self._attempt.contents.walk(scopes(frame)), self._attempt.stop.names, self._own_flags)
+
     def put_models(self, written: Mapping[str, object], left_out: list[str], *, searches: bool) -> restore.Found:
         """Restore the models, optimizers, schedulers and scalers, and return them. See ``restore.counterparts``."""
         attempt, captured, objects = self._attempt, self._attempt.captured, self._attempt.engine.objects
@@ -85,8 +90,7 @@ class Arrival:
                 self._check_structure(frame, has_rounds=has_rounds)
             with attempt.part("the new settings"):
                 engine.guarded(self._tune)
-                if self._own_flags is not None:
-                    self_stop.refresh(attempt.contents.walk(scopes(frame)), attempt.stop.names, self._own_flags)
+                self.put_back_own_flags(frame)
         for put_back in own_generators:
             put_back()
         self._note_findings(is_unsought=arguments is not None and moves)

@@ -16,6 +16,7 @@ The steps of a round count for nothing: the restore overwrites what they compute
 import contextlib
 import dataclasses
 import functools
+import itertools
 import operator
 import sys
 import warnings
@@ -44,7 +45,7 @@ from lmres.adapters.variables import frames, nodes
 from lmres.adapters.variables.baseline import leaves
 from lmres.adapters.variables.bytecode import flow_of
 from lmres.adapters.variables.nodes import BESIDE, Graph, Kind
-from lmres.adapters.variables.scopes import stack
+from lmres.adapters.variables.scopes import scopes, stack
 from lmres.adapters.variables.walk import Walk
 from lmres.errors import ResumeError
 
@@ -91,6 +92,8 @@ class Builder:
         self._has_own_model = _makes_model(captured)
         self._arrays: list[tuple[Any, Any]] = []
         self._batches: list[Any] = []
+        self._classes: set[type] = set()
+        self._agreements = itertools.count()
         self._compiling = contextlib.ExitStack()
 
     def agree(self, fresh: Walk) -> bool:
@@ -106,8 +109,12 @@ class Builder:
         is_at_step = self._own_step == self._captured.step
         may_train_on = not is_at_step and (failures or final.has_new_settings)
         is_finished = bool(self._captured.route.exit) and not may_train_on and attempt.stop.cause != "clock"
-        reasons = [has_failed or SKIPS_ROUNDS in learned, is_at_step and final.counts_items, is_finished]
-        have_failed, would_pass_place, are_finished = ranks.of_any_rank(reasons, "rounds")
+        # The code after the loop needs the late objects too. A loop that begins at its end has no iteration to rerun.
+        changes = self._captured.notes.changes or ()
+        needs_objects = not is_at_step and structure.lacks_objects(changes, self._captured.graph, fresh.graph)
+        reasons = [has_failed or SKIPS_ROUNDS in learned, is_at_step and final.counts_items, is_finished, needs_objects]
+        have_failed, would_pass_place, are_finished, need_objects = ranks.of_any_rank(reasons, "rounds")
+        are_finished = are_finished and not need_objects
         if have_failed:
             learned[SKIPS_ROUNDS] = True
         if (have_failed or would_pass_place) and not are_finished:
@@ -165,6 +172,7 @@ class Builder:
         """See ``RoundRunner``."""
         with self._failing():
             self._sandbox.end_round()
+            self._keep_classes(running[-1][0])
             self._engine.count_evaluations(counts=self._captured.notes.evaluation_counts)
             made = self._stretch.end_step if self._stretch is not None else self._own_step
             is_same_round = self._later is None and self._has_own_model
@@ -183,6 +191,9 @@ class Builder:
                 for site, (frame, each) in zip(sites, running, strict=True)
             )
             is_same_round = is_there and not self._seeker.route.exit and (is_same_round or len(running) == 1)
+            # Ranks may have different outer loops. If one enters its loops again, their collectives run again too.
+            (enters_again,) = ranks.of_any_rank([not is_same_round], f"same round {next(self._agreements)}")
+            is_same_round = not enters_again
             if is_same_round and not self._has_own_model:
                 for frame, each in running[:-1]:
                     self._final.take_items(frame, each.loop)
@@ -202,10 +213,21 @@ class Builder:
         notes = self._captured.notes
         changes = notes.changes or ()
         lacks = self._contents.other_structure(changes, frame, has_new_settings=self._final.has_new_settings)
-        mine = notes.learned.get(structure.BUILDING, "") if lacks else ""
+        mine = notes.learned.get(structure.BUILDING, "") if lacks or self._lacks_objects(frame) else ""
         (packed,) = ranks.first_texts([mine], "stretches", is_patient=True)
         since = notes.learned.get(ROUND_BEGAN, 0) if self._has_own_model else 0
         return [each for each in structure.unpack(packed) if each.step >= since]
+
+    def _lacks_objects(self, frame: FrameType) -> bool:
+        changes = self._captured.notes.changes or ()
+        if not structure.late_labels(changes):
+            return False
+        return structure.lacks_objects(changes, self._captured.graph, self._contents.walk(scopes(frame), []).graph)
+
+    def _keep_classes(self, frame: FrameType) -> None:
+        """Keep the classes alive that an iteration has defined. The function that holds their objects may end now."""
+        if structure.late_labels(self._captured.notes.changes or ()):
+            self._classes.update(map(type, self._contents.walk(scopes(frame), []).objects))
 
     def _finish(self) -> None:
         self._attempt.hashes.lessons.keep(in_round=False)

@@ -14,7 +14,7 @@ import torch
 
 from lmres.adapters.program import process
 from lmres.adapters.program.clocked import Clocked
-from lmres.adapters.program.engine import Arguments
+from lmres.adapters.program.engine import SETUP_DEPTH, Arguments
 from lmres.adapters.program.loaders.mover import IN_THREAD, Mover
 from lmres.adapters.program.loaders.passes import PassPlace
 from lmres.adapters.program.loaders.sources import SourceCount
@@ -47,7 +47,7 @@ from lmres.system.log_output import say
 
 _MOVED = (Kind.ITERATOR, Kind.GENERATOR, Kind.PASS, Kind.HIDDEN)
 _NOT_OF_STRETCH = (Kind.TENSOR, Kind.ARRAY, Kind.FILE, Kind.STATE)
-_NOTHING = f"a {type(NOTHING).__name__}"
+_NOTHING = f"a {type(NOTHING).__qualname__}"
 _CROSSED = "a backward needs a forward from before the restored step, and a graph cannot be captured"
 
 
@@ -355,8 +355,14 @@ class ProgramWriter(VariableWriter):
         of_data = [each for each in mover.differences if each != IN_THREAD or not self.has_read]
         findings.differences[:0] = of_data
         if lost:
-            findings.differences.extend([*map(str, lost), *self._writer.problems])
-        findings.faults.extend(f"{each.path} is the result of a refused call" for each in lost if each.now == _NOTHING)
+            findings.differences.extend([*(str(each) for each in lost if each.now != _NOTHING), *self._writer.problems])
+        # Snapshots before format 12 do not say which iteration has created an object, so no attempt could do better.
+        can_rebuild = SETUP_DEPTH in captured.notes.learned and moves and not captured.notes.unsought
+        for each in lost:
+            if each.now == _NOTHING:
+                findings.faults.append(f"{each.path} is the result of a refused call")
+            elif each.is_lost_object and can_rebuild:
+                findings.faults.append(f"{each.path} ({each.then}) could not be created again")
         findings.unseen.extend([*mover.doubts, *(each for each in mover.differences if each not in of_data)])
         self.has_read |= mover.has_read
         is_set = mover.has_set or not all(map(self._must_read, self._taken))

@@ -33,7 +33,7 @@ from lmres.adapters.program.tuning import Tuning
 from lmres.adapters.proof import ranks
 from lmres.adapters.proof.proof import ResumeProof, sentence
 from lmres.adapters.proof.step_hashes import READS_AGAIN, StepHashes
-from lmres.adapters.resume import building, resizing, restore
+from lmres.adapters.resume import building, resizing, restore, stateful_files
 from lmres.adapters.resume.arrival import Arrival
 from lmres.adapters.resume.attempt import VARIABLES, ResumeAttempt, VariableWriter
 from lmres.adapters.resume.changes import Changes
@@ -52,6 +52,7 @@ from lmres.adapters.snapshots.contents import ProgramContents, states_of
 from lmres.adapters.snapshots.own_checkpoint import OwnCheckpoints
 from lmres.adapters.spi.engine import NO_REPEAT
 from lmres.adapters.variables.frames import MISSING
+from lmres.adapters.variables.nodes import Kind
 from lmres.adapters.variables.scopes import stack
 from lmres.adapters.variables.walk import Walk
 from lmres.adapters.variables.write import TooShort
@@ -63,6 +64,8 @@ from lmres.system.log_output import say
 from lmres.system.torch_names import describe
 
 Failure = ResumeError | VaultError
+LAST_ATTEMPT = 2
+"""The number of failed attempts before the last one."""
 
 
 @dataclass(slots=True)
@@ -132,7 +135,7 @@ class Resumer:
         captured = _read(restored)
         resharding = resizing.resharding(captured, restored.other, settings, report) if restored.other else None
         is_borrowed = restored.source == "replica" and restored.origin < 0  # in quorum mode; no vault has given it
-        unread = UnreadTensors(lambda: self._seeker.sees_calls, self._failing)
+        unread = UnreadTensors(lambda: self._seeker.watch_all_calls(), self._failing)
         self._sandbox = sandbox = Sandbox(engine, functools.partial(places.is_of_loop, engine), unread.at_c_call)
         clearing.spare(engine, lambda: sandbox.is_in_set_up)
         attempt = ResumeAttempt(
@@ -157,6 +160,8 @@ class Resumer:
         with attempt.part("the notes of the state"):
             _recall(attempt)
         self._hide_checkpoints()
+        if not attempt.is_shared:
+            stateful_files.set_aside_before_setup(captured.notes.set_up.files, functools.partial(places.is_of_loop, engine))
         # A snapshot from the end of the loop always needs its route, since no forward may follow.
         is_sought = (self._moves and not settings.direct and captured.route.running) or captured.route.exit
         route, is_loose = captured.route if is_sought else Route((), ()), settings.failures > 0
@@ -214,6 +219,14 @@ class Resumer:
     def _builder(self) -> building.Builder | None:
         return self._state.builder if isinstance(self._state, _Seeking) else None
 
+    @property
+    def _has_own_fallback(self) -> bool:
+        """Whether the program has loaded its own checkpoint of the snapshot's step, and may continue from that."""
+        state = self._state
+        if not isinstance(state, _Seeking) or state.arrival.own_step != self._step:
+            return False
+        return self._moves and not (state.attempt.keeps_step or self._settings.exact_only or self._settings.is_finished)
+
     # -- failing -------------------------------------------------------------------------------------------------------
 
     @contextlib.contextmanager
@@ -225,7 +238,7 @@ class Resumer:
                 self._report.alive()
                 yield
         except TooShort as error:  # without its loop a new job would train the epochs once more
-            kind = StateMismatch if self._settings.is_new_job else ResumeError
+            kind = StateMismatch if self._settings.is_new_job and not self._has_own_fallback else ResumeError
             self._fail(kind(f"the program cannot continue at step {self._step}: {error}"))
         except (ResumeError, StateError) as error:
             self._fail(error)
@@ -247,7 +260,7 @@ class Resumer:
         """Return the error for a program that has left its loop, or has ended. If the new settings of a new job may be
         the cause, the snapshot does not fit the program, and no further attempt would help."""
         has_new_settings = isinstance(self._state, _Seeking) and self._state.arrival.writer.has_new_settings
-        kind = StateMismatch if self._settings.is_new_job and has_new_settings else ResumeError
+        kind = StateMismatch if self._settings.is_new_job and has_new_settings and not self._has_own_fallback else ResumeError
         return kind(self._not_arrived(what))
 
     def stop(self, *, keeps_files: bool = False) -> None:
@@ -262,6 +275,7 @@ class Resumer:
 
     def at_first_loop(self, frame: FrameType) -> None:
         with self._failing():
+            self._engine.loops.setup.at_first_loop(frame)
             self._end_set_up(frame)
             if self._state is not None:
                 self._sandbox.begin()
@@ -282,6 +296,7 @@ class Resumer:
             state.has_stale_models = True
             if state.writer is not None:
                 state.writer.leave_out(frame, loop, number, is_deep=not self._settings.failures)
+                state.arrival.put_back_own_flags(frame)
 
     def at_head(self, frame: FrameType, loop: SourceLoop, *, is_last: bool) -> None:
         with self._failing():
@@ -309,6 +324,7 @@ class Resumer:
                 state.has_stale_models = True
                 if writer is not None:
                     writer.write_early(frame, is_deep=not self._settings.failures)
+                    state.arrival.put_back_own_flags(frame)
 
     def is_lost(self, site: Site) -> None:
         if self._builder is not None and self._builder.may_leave(site):
@@ -415,8 +431,13 @@ class Resumer:
             # The program must begin as under plain torchrun if the snapshot would end its loop.
             is_needed = ranks.decides() and attempt.stop.needs_own_checkpoint(writer.at_set_up)
             (uses_own,) = ranks.of_any_rank([is_needed], "stop")
+        if attempt.captured.has_graph and writer is not None:
+            files = [node.data[0] for node in attempt.captured.graph if node.kind is Kind.FILE]
+            self._sandbox.note_files(fresh.objects, files)
         if uses_own:
             self._use_own_checkpoint(step)
+        elif self._settings.failures >= LAST_ATTEMPT and self._has_own_fallback:
+            self._use_own_checkpoint(step, "the position in the training loop cannot be restored")
         elif self._seeker.has_route and state.writer is not None and self._moves and not attempt.proof.is_alone:
             builder = building.Builder(attempt, self._seeker, state.writer, self._failing, arrival.own_step)
             state.builder = builder if builder.agree(fresh) else None
@@ -480,9 +501,9 @@ class Resumer:
             self._use_own_checkpoint(self._step + rounds)
         return is_ahead
 
-    def _use_own_checkpoint(self, step: int) -> None:
+    def _use_own_checkpoint(self, step: int, problem: str = "") -> None:
         self._engine.learned[NO_REPEAT] = True
-        self._attempt.proof.elsewhere(step, self._step)
+        self._attempt.proof.elsewhere(step, self._step, problem)
         self._leave(step, [])
 
     def _arrive(self, frame: FrameType, arguments: Arguments | None) -> None:

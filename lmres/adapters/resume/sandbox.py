@@ -27,15 +27,16 @@ import shutil
 import socket
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from types import BuiltinFunctionType, FrameType, MethodDescriptorType
 from typing import Any, Literal
 
-from lmres.adapters.interpose import patches, profile_hook, table
+from lmres.adapters.interpose import patches, profile_hook, table, training_thread
+from lmres.adapters.interpose.imports import when_imported
 from lmres.adapters.interpose.patches import untraced
 from lmres.adapters.program.outputs import places
-from lmres.adapters.resume import silence
+from lmres.adapters.resume import silence, stateful_files
 from lmres.adapters.resume.scratch import ScratchFiles
 from lmres.adapters.spi.engine import Position
 from lmres.adapters.variables import frames
@@ -43,6 +44,7 @@ from lmres.adapters.variables.bytecode import flow_of
 from lmres.adapters.variables.names import is_walked
 from lmres.adapters.variables.scopes import is_program, module_of, stack
 from lmres.system.linux import dividing_time
+from lmres.system.own_failure import SKIPPED_CALL
 
 _CACHES = re.compile(
     r"__pycache__|/\.cache/(torch|huggingface|triton|flashinfer|matplotlib)|torchinductor|/\.triton/|\.lock$"
@@ -57,6 +59,10 @@ _READS_REMOTELY = re.compile(
 )
 _CALLBACK = re.compile(r"_?(on|log|save|write|flush|upload|push)(_|$)")
 _SAVERS = {("torch.serialization", "save"): "f", ("safetensors.torch", "save_file"): "filename"}
+_WRITERS = {"torch.serialization": ("_open_zipfile_writer", 0), "safetensors.torch": ("serialize_file", 1)}
+"""What the ``_SAVERS`` call to write a file without ``open``, each with the position of the path."""
+_OF_SET_UP = frozenset({"os.rename", "sys.settrace"})
+"""The audit events that matter before the sandbox closes."""
 _DEBUGGERS = ("pdb", "bdb", "ipdb.__main__", "pudb", "debugpy.public_api")
 _LOOKS_AT_CALLER = frozenset(
     {"builtins", "sys", "inspect", "typing", "collections", "enum", "warnings", "logging", *_DEBUGGERS}
@@ -94,7 +100,11 @@ class _Nothing:
     def __format__(self, spec: str) -> str:
         return "?"
 
+    def __repr__(self) -> str:
+        return f"<{SKIPPED_CALL}>"
 
+
+_Nothing.__name__ = SKIPPED_CALL  # Python puts this name into its error messages
 NOTHING = _Nothing()
 
 
@@ -115,13 +125,13 @@ class Sandbox:
         self._after_refusal: Callable[[], None] = lambda: None
         self._before_new_tracer: Callable[[], None] = lambda: None
         self._engine, self._is_of_loop, self._on_c_call = engine, is_of_loop, on_c_call
-        self._main = threading.get_ident()
         self._since_s = 0.0
         self._stage: Literal["set-up", "closed", "ended"] = "set-up"
         self._is_opening = False
         self._threads: set[int | None] = set()
         self._scratch = ScratchFiles()
         self.at_ends = self._scratch.at_ends
+        self._muted_writers = contextlib.ExitStack()
         self._saved: list[str] = []
         self._folders: list[str] = []
         """Those that a round has made."""
@@ -132,6 +142,9 @@ class Sandbox:
         patched = functools.wraps(self._open)(functools.partial(self._opened))
         for owner in (builtins, io):
             patches.put(table.SANDBOX, owner, "open", patched)
+        for module, (name, position) in _WRITERS.items():
+            wrap = functools.partial(self._wrap_writer, name, position)
+            when_imported(module, wrap, "the setup may overwrite a checkpoint that the loop has written")
         for traced in (Sandbox._guarded, Sandbox._on_audit, Sandbox._on_profile):
             untraced(traced.__code__)
         sys.addaudithook(functools.partial(Sandbox._on_audit, self))
@@ -154,7 +167,7 @@ class Sandbox:
     @property
     def _is_free(self) -> bool:
         """Whether a loader, a forward or our own code runs in this thread."""
-        return bool(self._engine.inside) and threading.get_ident() == self._main
+        return bool(self._engine.inside) and training_thread.is_current()
 
     def after_refusals(self, trace_again: Callable[[], None]) -> None:
         """Call this function after each refused call. Python drops a trace function that has raised."""
@@ -184,7 +197,7 @@ class Sandbox:
 
         def watching(original: Callable[..., object]) -> Callable[..., object]:
             def send(*args: object, **kwargs: object) -> object:
-                if self.is_guarding and threading.get_ident() == self._main:
+                if self.is_guarding and training_thread.is_current():
                     self._at_send(sys._getframe(1))
                 return original(*args, **kwargs)
 
@@ -211,13 +224,23 @@ class Sandbox:
 
     def before_save(self, _: bool) -> None:
         """Refuse a save in another thread during a round. ``at_call`` sees only the main one."""
-        if self._silence is not None and threading.get_ident() != self._main:
+        if self._silence is not None and not training_thread.is_current():
             self._refuse("a save")
+
+    def note_files(self, objects: Iterable[object], positioned: Iterable[str]) -> None:
+        """Learn of the program's open files, before ``begin``.
+
+        Args:
+            objects: All that the setup has created.
+            positioned: The paths of the files whose positions the snapshot has.
+        """
+        self._scratch.positioned = set(map(os.path.realpath, positioned))
+        self._muted_writers.enter_context(stateful_files.muted_writers(objects))
 
     def begin(self) -> None:
         """Refuse outside effects from now on. Call it at the end of the set-up."""
         self._since_s, self._stage = dividing_time(), "closed"
-        self._threads = {each.ident for each in threading.enumerate()} - {self._main}
+        self._threads = {each.ident for each in threading.enumerate()} - {training_thread.ident}
         self._scratch.divert()
         self.watch_calls(is_on=True)
 
@@ -236,6 +259,7 @@ class Sandbox:
                     database.rollback()
         self._databases = {}
         if keeps_files:
+            self._muted_writers.close()
             self._scratch.give_back()
             self._remove_new_files()
             self._saved = []
@@ -274,6 +298,8 @@ class Sandbox:
             caller = sys._getframe(1)
             is_mapped = module_of(caller).startswith("numpy") and caller.f_code.co_name == "__new__"
             kwargs["opener"] = _open_untruncated if is_mapped else self._scratch.opener
+        elif "a" in mode and self._is_kept(file) and stateful_files.is_torn_stream(_absolute(file)):
+            stateful_files.set_aside(_absolute(file))
         self._is_opening = "opener" in kwargs
         try:
             opened = self._open(file, mode, *args, **kwargs)
@@ -281,6 +307,20 @@ class Sandbox:
             self._is_opening = False
         self._scratch.note_written(opened, is_at_end="r" not in mode)
         return opened
+
+    def _wrap_writer(self, name: str, position: int, module: object) -> None:
+        """Keep a save of the setup from replacing a file of the loop. Most of the setup runs without ``at_call``."""
+
+        def redirecting(original: Callable[..., object]) -> Callable[..., object]:
+            def write(*args: Any, **kwargs: object) -> object:
+                if self.is_in_set_up and len(args) > position and self._is_kept(args[position]):
+                    args = (*args[:position], self._scratch.path_for(os.fsdecode(args[position])), *args[position + 1 :])
+                return original(*args, **kwargs)
+
+            return write
+
+        if self._stage == "set-up":
+            patches.wrap(table.SANDBOX, module, name, redirecting)
 
     def at_call(self, frame: FrameType) -> None:
         """Look at a call of a function that writes without ``open``."""
@@ -309,10 +349,12 @@ class Sandbox:
         self.excuses += 1
         if self._silence is None:  # a round is silent about that too
             self.refused.append(what[:200])
-        raise RefusedCall(what) if threading.get_ident() == self._main else RuntimeError(f"lmres has refused {what}")
+        raise RefusedCall(what) if training_thread.is_current() else RuntimeError(f"lmres has refused {what}")
 
     def _on_audit(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if self._stage == "ended" or event == "object.__getattr__":  # that comes with each traced call
+        if self._stage != "closed" and (event not in _OF_SET_UP or self._stage == "ended"):
+            return
+        if event == "object.__getattr__":  # that comes with each traced call
             return
         if event == "sys.settrace" and not module_of(sys._getframe().f_back or sys._getframe()).startswith("lmres."):
             self._before_new_tracer()
@@ -419,10 +461,8 @@ class Sandbox:
 
 def wrap_call(frame: FrameType, wrapper: Callable[..., object]) -> None:
     """If the frame is about to make a call, let it call ``wrapper`` with that function as the first argument."""
-    slot = flow_of(frame.f_code).callee(frame.f_lasti)
+    slot = frames.callee_slot(frame)
     if slot is not None:
-        if frames.on_stack(frame, slot) is frames.MISSING:  # the place for a method is empty
-            slot += 1
         called = frames.on_stack(frame, slot)
         if callable(called) and getattr(called, "__module__", None) not in _LOOKS_AT_CALLER:
             frames.put_on_stack(frame, slot, functools.partial(wrapper, called))

@@ -1,15 +1,24 @@
-"""Give the program scratch files in place of real ones during a resume, and the real ones back afterwards."""
+"""Give the program scratch files in place of real ones during a resume, and the real ones back afterwards.
+
+Only plain appends continue in the real file. For any other writer the scratch file becomes the new real file, and the
+old one is kept beside it (``stateful_files``).
+"""
 
 import builtins
 import contextlib
 import fcntl
+import gc
+import io
 import os
 import shutil
 import tempfile
 import weakref
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import IO, NamedTuple
+
+from lmres.adapters.resume import stateful_files
+from lmres.adapters.variables.write_tensors import restarted_files
 
 
 class _Scratch(NamedTuple):
@@ -27,6 +36,8 @@ class ScratchFiles:
         self._open = builtins.open
         self._written: weakref.WeakKeyDictionary[IO[bytes], bool] = weakref.WeakKeyDictionary()
         """The files that the program writes, and whether it does so at their ends."""
+        self.positioned: Collection[str] | None = None
+        """The files whose positions the snapshot has, because variables hold them. None: that is not known."""
         self._by_inode: dict[int, _Scratch] = {}
         self._folder: tempfile.TemporaryDirectory[str] | None = None
 
@@ -55,12 +66,21 @@ class ScratchFiles:
             number = file.fileno()
             if (flags := _flags(number)) & (os.O_APPEND | os.O_WRONLY) and os.fstat(number).st_nlink:
                 file.flush()
-                _replace(number, self.opener(os.readlink(f"/proc/self/fd/{number}"), flags | os.O_CREAT))  # noqa: PTH115
+                path = os.readlink(f"/proc/self/fd/{number}")  # noqa: PTH115
+                if self._is_plain(path, number):
+                    _replace(number, self.opener(path, flags | os.O_CREAT))
+                else:  # the writer needs all of its bytes in one file
+                    _note_restart(number)
 
     def give_back(self) -> None:
         """Let each open descriptor of a scratch file go on in the real file, and remove all scratch files."""
+        if not all(self._is_plain(scratch.path, number) for number, scratch in self._descriptors()):
+            gc.collect()  # a writer that a warm-up iteration has left behind must not replace a finished file
         with self.at_ends():
             for number, scratch in self._descriptors():
+                if not self._is_plain(scratch.path, number):
+                    self._adopt(number, scratch)
+                    continue
                 real = os.open(scratch.path, os.O_CREAT | _flags(number), 0o666)
                 if scratch.is_copy:
                     os.lseek(real, os.lseek(number, 0, os.SEEK_CUR), os.SEEK_SET)
@@ -72,6 +92,28 @@ class ScratchFiles:
         if self._folder is not None:
             self._folder.cleanup()
         self._by_inode, self._folder = {}, None
+
+    def _is_plain(self, path: str, number: int) -> bool:
+        """Return whether what the program writes to this descriptor is valid after the file's earlier contents."""
+        if stateful_files.has_stateful_format(path):
+            return False
+        is_text = any(isinstance(file, io.TextIOBase) and file.fileno() == number for file in self._open_files())
+        if is_text or _flags(number) != os.O_WRONLY or self.positioned is None or os.path.realpath(path) in self.positioned:
+            return True
+        return not stateful_files.is_binary(path)
+
+    def _adopt(self, number: int, scratch: _Scratch) -> None:
+        """Let a descriptor go on in a real file that has all bytes of its scratch file."""
+        appends = bool(_flags(number) & os.O_APPEND)
+        if not appends or stateful_files.is_torn_stream(scratch.path):
+            stateful_files.set_aside(scratch.path)
+        scratch.file.seek(0)
+        with self._open(scratch.path, "ab") as target:
+            shutil.copyfileobj(scratch.file, target)
+        real = os.open(scratch.path, _flags(number))
+        os.lseek(real, os.lseek(number, 0, os.SEEK_CUR), os.SEEK_SET)
+        _replace(number, real)
+        _note_restart(number)
 
     @contextlib.contextmanager
     def at_ends(self) -> Iterator[None]:
@@ -94,6 +136,11 @@ class ScratchFiles:
                 found = self._by_inode.get(os.fstat(number).st_ino) if number not in own else None
                 if found is not None and os.path.sameopenfile(number, found.file.fileno()):
                     yield number, found
+
+
+def _note_restart(number: int) -> None:
+    status = os.fstat(number)
+    restarted_files.add((status.st_dev, status.st_ino))
 
 
 def _flags(number: int) -> int:

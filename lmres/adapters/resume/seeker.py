@@ -10,18 +10,21 @@ from __future__ import annotations
 
 import contextlib
 import sys
+import threading
 import traceback
 from collections.abc import Callable, Sequence
 from types import FrameType
-from typing import Protocol
+from typing import Any, Protocol
 
+from lmres.adapters.interpose import training_thread
 from lmres.adapters.interpose.lines import instructions_kept
-from lmres.adapters.interpose.tracing import Tracing
+from lmres.adapters.interpose.tracing import OnEvent, TraceFunction, Tracing
 from lmres.adapters.program import loop_end
 from lmres.adapters.program.route import Route, Site, calls_to
 from lmres.adapters.program.source import SourceLoop, Statement, Text, function_of
 from lmres.adapters.resume.sandbox import Sandbox
 from lmres.adapters.resume.unread import UnreadTensors
+from lmres.adapters.resume.untraced_setup import IMPORTER, UntracedSetup
 from lmres.adapters.variables import frames
 from lmres.adapters.variables.scopes import module_of
 
@@ -73,6 +76,8 @@ class Seeker:
         self._functions = {(text.module, text.function) for text in texts}
         self._names = {name for _, name in self._functions}
         self._tracing = Tracing()
+        self._untraced = UntracedSetup(self._tracing, texts, is_loose=is_loose)
+        self._loop_functions = {site.loop[:2] for site in (*route.running, *route.ended)}
         self._is_on = self._has_begun = False
         self._traced: dict[int, int] = {}
         self._while_on = contextlib.ExitStack()
@@ -81,8 +86,9 @@ class Seeker:
     def has_route(self) -> bool:
         return bool(self.route.running)
 
-    @property
-    def sees_calls(self) -> bool:
+    def watch_all_calls(self) -> bool:
+        """Trace the rest of the setup without pauses. Return whether that works."""
+        self._untraced.stop()
         return self._tracing.sees_calls
 
     @property
@@ -133,8 +139,30 @@ class Seeker:
         sys._getframe().f_trace_opcodes = True  # Python 3.12 traces no instructions unless a frame has asked before
         self._sandbox.after_refusals(self.keep_tracing)
         self._sandbox.before_new_tracers(self._tracing.expect_guest)
-        self._tracing.only_names = _WATCHED | self._names  # the set-up must stay quick
+        self._tracing.only_names = _WATCHED | self._names | {IMPORTER}  # the set-up must stay quick
         self._tracing.start(self._choose, self._on_call)
+        if self.has_route and ("__main__", "<module>") not in self._functions:
+            self._watch_new_threads()
+
+    def _watch_new_threads(self) -> None:
+        """Move to the thread that calls a function with a training loop. The route does not begin in the main module."""
+        theirs: Any = threading.gettrace()
+
+        def on_call(frame: FrameType, event: str, argument: object) -> TraceFunction | None:
+            if not self._is_on or self._has_begun:
+                sys.settrace(theirs)
+            elif frame.f_code.co_name in self._names and (module_of(frame), frame.f_code.co_name) in self._loop_functions:
+                sys.settrace(theirs)
+                training_thread.claim()
+                self._tracing.start(self._choose, self._on_call)
+            return frame.f_trace
+
+        def put_back() -> None:
+            if threading.gettrace() is on_call:
+                threading.settrace(theirs)
+
+        threading.settrace(on_call)
+        self._while_on.callback(put_back)
 
     def stop(self) -> None:
         if self._is_on:
@@ -142,7 +170,9 @@ class Seeker:
             self._tracing.stop()
             self._while_on.close()
 
-    def _on_call(self, frame: FrameType) -> tuple[_Follower, bool] | None:
+    def _on_call(self, frame: FrameType) -> tuple[OnEvent, bool] | None:
+        if self._untraced.is_import(frame):
+            return self._untraced.at_import_event, True
         name = frame.f_code.co_name
         if name in self._sandbox.WATCHED:
             self._sandbox.at_call(frame)
@@ -174,6 +204,7 @@ class Seeker:
         if site is not None and not self._has_begun:
             self._has_begun = True
             self._tracing.only_names = None
+            self._untraced.stop()
             self._stops.at_first_loop(frame)
             for each, _ in traceback.walk_stack(frame) if self._is_on else ():
                 if (follower := self._follower_of(each)) is not None:
@@ -215,6 +246,8 @@ class _Follower:
         if not seeker._is_on or not (self._is_on_route or self.ending or seeker.may_trace(frame)):
             seeker._tracing.leave(frame)
             return
+        if not seeker._has_begun and self._is_before_path(frame, event):
+            return
         if self.ending and event == "line":
             self._end_loops(frame)
         if self._is_on_route and event == "line":
@@ -233,6 +266,16 @@ class _Follower:
                 seeker._sandbox.guard_call(frame)
             if self._inside and seeker._on_call_in_loop is not None:
                 seeker._on_call_in_loop(frame)
+
+    def _is_before_path(self, frame: FrameType, event: str) -> bool:
+        """Handle an event of the setup, if its line cannot lead to the loop. Return whether that is so."""
+        untraced = self._seeker._untraced
+        is_covered = untraced.covers_line(frame)
+        if event == "line":
+            self._seeker._tracing.follow(frame, self, needs_opcodes=is_covered)
+        elif event == "opcode" and is_covered:
+            untraced.at_instruction(frame)
+        return is_covered
 
     def forget(self, frame: FrameType, loop: SourceLoop, *, is_inside: bool) -> None:
         """Wait for the head of this loop again, and unless ``is_inside`` also for its beginning."""

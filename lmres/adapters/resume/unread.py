@@ -37,7 +37,7 @@ from torch.utils import _pytree as pytree
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from lmres.adapters.capture.tensors import quiet
-from lmres.adapters.interpose import patches, profile_hook, table
+from lmres.adapters.interpose import patches, profile_hook, table, training_thread
 from lmres.adapters.interpose.imports import when_imported
 from lmres.adapters.interpose.patches import untraced
 from lmres.adapters.runtime.interrupts import pass_on
@@ -85,8 +85,8 @@ class _Read(NamedTuple):
 class UnreadTensors:
     """The tensors that the set-up has loaded, and whose values are not read yet. It is true while there are any.
 
-    ``is_watched``: whether ``at_call`` sees the calls of the main thread. ``failing``: surrounds each late read, and
-    ends the process if that raises."""
+    ``is_watched``: lets ``at_call`` see all later calls of the training thread, and returns whether it does.
+    ``failing``: surrounds each late read, and ends the process if that raises."""
 
     WATCHED = frozenset({"_call_impl", "compile_wrapper", *_HAND_OVER})
     """The names of the functions that ``at_call`` looks at."""
@@ -96,7 +96,7 @@ class UnreadTensors:
         self._reads: dict[int, list[_Read]] = {}
         """By storage."""
         self._numbers = itertools.count()
-        self._main, self._lock = threading.get_ident(), threading.RLock()
+        self._lock = threading.RLock()
         self._mode: _BeforeUse | None = None
         self._read_data: Any = None
         self._is_reading = self._is_over = False
@@ -142,7 +142,7 @@ class UnreadTensors:
 
         is_plain = getattr(planner.commit_tensor, "__func__", None) is DefaultLoadPlanner.commit_tensor
         has_other_modes = torch._C._len_torch_dispatch_stack() > (self._mode is not None)
-        is_seen = threading.get_ident() == self._main and self._is_watched() and not has_other_modes
+        is_seen = training_thread.is_current() and self._is_watched() and not has_other_modes
         is_seen = is_seen and not profile_hook.is_taken()
         return is_plain and is_seen and not self._is_over and not _has_program_thread()
 
@@ -213,7 +213,7 @@ class UnreadTensors:
             if self._is_reading:
                 return
             self._read(self._reads)
-        if self._mode is not None and threading.get_ident() == self._main:
+        if self._mode is not None and training_thread.is_current():
             modes = [torch._C._pop_torch_dispatch_stack(None) for _ in range(torch._C._len_torch_dispatch_stack())]
             for mode in (each for each in reversed(modes) if each is not self._mode):
                 torch._C._push_on_torch_dispatch_stack(mode)

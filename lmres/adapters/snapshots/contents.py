@@ -26,7 +26,7 @@ from lmres.adapters.capture.copy_cuda import wait_for_streams
 from lmres.adapters.capture.fingerprint import Late, Sample, spread
 from lmres.adapters.capture.state import TrainingState
 from lmres.adapters.program import generators, process, tuning
-from lmres.adapters.program.engine import Arguments, Moment, ProgramEngine
+from lmres.adapters.program.engine import SETUP_DEPTH, Arguments, Moment, ProgramEngine
 from lmres.adapters.program.inputs import SetupInputs
 from lmres.adapters.program.loaders.passes import Passes
 from lmres.adapters.program.loaders.sources import Sources
@@ -84,6 +84,8 @@ class ProgramContents:
         """Called with each walk that is captured."""
         self._engine = engine
         self._first_graph = b""
+        self._later_baselines: dict[int, Baseline] = {}
+        """If a setup loop repeats, the setup ends where that loop begins. These are by the length of the setup's calls."""
         self._first_settings: dict[str, object] = {}
         self._coming_folders: list[str] = []
         self._hidden_labels: list[str] = []
@@ -99,6 +101,10 @@ class ProgramContents:
     def begin(self, frame: FrameType) -> Walk:
         """Take the baseline, at the end of the set-up."""
         self.inputs.stop()
+        self.structure.end_setup()
+        for calls in self._engine.loops.setup.later_calls():
+            self.baseline = self._later_baselines[len(calls)] = Baseline()
+            self.walk(scopes(frame, of_set_up=True, setup_calls=calls) | self.beside())
         self.baseline = Baseline()
         found = self.walk(scopes(frame, of_set_up=True) | self.beside())
         self._first_graph, self._first_settings = nodes.encode(found.graph), process.settings()
@@ -171,6 +177,7 @@ class ProgramContents:
         engine, objects = self._engine, self._engine.objects
         route, left = engine.loops.route(frame)
         is_in_loop = bool(route.running)
+        self._follow_setup_loops()
         found = self.walk(scopes(frame) | self.beside() | {LEFT: left, ARGUMENTS: arguments}, guesses)
         self.edit(found)
         taken, graph = self.sources.taken(found), nodes.encode(found.graph)
@@ -211,6 +218,13 @@ class ProgramContents:
             states=dict(self.added),
             parts=found.parts,
         )
+
+    def _follow_setup_loops(self) -> None:
+        """Switch to the baseline that fits the present setup loops."""
+        depth = self._engine.learned[SETUP_DEPTH] = len(self._engine.loops.setup.calls)
+        if depth in self._later_baselines:
+            self.baseline = self._later_baselines.pop(depth)
+            self._first_graph = nodes.encode(self.baseline.graph)
 
     def _note_hidden(self, graph: nodes.Graph, counted: Sequence[int]) -> None:
         first = self.baseline.graph

@@ -4,7 +4,6 @@ import contextlib
 import io
 import os
 import sys
-import threading
 from collections.abc import Callable, Iterable
 from pathlib import PurePath
 from types import FrameType
@@ -14,7 +13,8 @@ import torch
 
 from lmres.adapters.capture.fingerprint import fingerprint
 from lmres.adapters.capture.program import class_name
-from lmres.adapters.interpose import checkpoints, patches, table
+from lmres.adapters.capture.tensors import local
+from lmres.adapters.interpose import checkpoints, patches, table, training_thread
 from lmres.adapters.program.registry import ProgramObjects
 from lmres.adapters.proof.step_hashes import StepHashes
 from lmres.adapters.runtime.reporter import Reporter
@@ -80,7 +80,7 @@ class OwnCheckpoints:
 
     def _saving(self, path: str, *, is_async: bool) -> None:
         for each in self.before_save:
-            each(is_async or threading.current_thread() is not threading.main_thread())
+            each(is_async or not training_thread.is_current())
         if self._engine.phase == "live" and self._engine.outside():
             self.on_save()
         if path and self._engine.phase != "seek":
@@ -122,7 +122,21 @@ def step_of(
     made, then = step_of_optimizers(objects, models), captured.step_of_optimizers()
     if made and then:  # the optimizers have not counted the steps that a gradient scaler skipped
         return captured.step + made - then
-    return step_of_counters(found, captured.step) or 0
+    if (counted := step_of_counters(found, captured.step)) is not None:
+        return counted
+    has_weights = any(_has_captured_weights(each, captured) for each in models if class_name(each) == first)
+    return captured.step if has_weights else 0
+
+
+def _has_captured_weights(model: torch.nn.Module, captured: Captured) -> bool:
+    """Return whether all trained parameters of a model are equal to those of the snapshot's first model."""
+    items = dict(captured.loaded.meta["roots"][0]["parameters"])
+    trained = {name: local(each.detach()) for name, each in model.named_parameters() if each.requires_grad}
+    for name, weights in trained.items():
+        stored = captured.loaded.tensors.get(items.get(name, ""))
+        if stored is None or type(weights) is not torch.Tensor or weights.is_meta or not torch.equal(stored, weights.cpu()):
+            return False
+    return bool(trained)
 
 
 def step_of_optimizers(objects: ProgramObjects, models: Iterable[torch.nn.Module]) -> int | None:

@@ -38,6 +38,7 @@ class Flow:
         self._offsets = [each.offset for each in self.instructions]
         self._iterators: dict[int, tuple[int, ...]] = {}
         self._next: dict[int, list[int]] = {}
+        self._next_without_exception: dict[int, list[int]] = {}
         self._variables: dict[int, tuple[frozenset[str], frozenset[str]]] = {}
         self._follow(getattr(dis.Bytecode(code), "exception_entries", ()))
 
@@ -63,6 +64,7 @@ class Flow:
             if each.opname not in _ENDS and at + 1 < len(self.instructions):
                 after.append((at + 1, depth + _effect(each, jump=False)))
             todo += [(*pair, slots) for pair in after]
+            self._next_without_exception[at] = [target for target, _ in after]
             if at in caught:
                 target, below = caught[at]
                 todo.insert(0, (target, below, tuple(slot for slot in slots if slot < below - 1)))
@@ -88,6 +90,13 @@ class Flow:
         each = self.instructions[at]
         return self.depths[at] + _effect(each, jump=False) - 1 if each.opname in _CALLS else None
 
+    def asked_iterator(self, offset: int) -> int | None:
+        """Return the slot of the iterator from which this instruction takes the next item of a ``for`` loop."""
+        at = self.index(offset)
+        while self.instructions[at].opname == "EXTENDED_ARG":
+            at += 1
+        return self.depths[at] - 1 if self.instructions[at].opname == "FOR_ITER" else None
+
     def yield_number(self, offset: int) -> int:
         """Return at which ``yield`` of the code a suspended generator waits, from 1. An edit may keep that number."""
         return next((number for number, at in enumerate(self.yields, 1) if offset <= at), 0)
@@ -112,6 +121,11 @@ class Flow:
     def is_in_loop(self, offset: int) -> bool:
         at = self.index(offset)
         return at in _reached(list(self._next[at]), self._next)
+
+    def repeats_without_exception(self, offset: int) -> bool:
+        """Return whether the instruction can run again if nothing raises. That of a retry loop cannot."""
+        at = self.index(offset)
+        return at in _reached([at], self._next_without_exception)
 
     def variables(self, offset: int) -> tuple[frozenset[str], frozenset[str]]:
         """Return the variables that the running loops assign, and those whose present values are never read."""

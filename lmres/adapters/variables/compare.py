@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 
 from lmres.adapters.variables import nodes
 from lmres.adapters.variables.frames import MISSING
+from lmres.adapters.variables.names import is_walked
 from lmres.adapters.variables.nodes import BESIDE, IMMUTABLE, Graph, GraphNode, Kind, Part, PartKey, is_node, same
 from lmres.adapters.variables.opaque import is_opaque
 from lmres.adapters.variables.scopes import OF_ANYONE, is_own_module
@@ -26,6 +27,7 @@ class VariableDifference(NamedTuple):
         first: What it held at the end of the earlier set-up.
         is_settled: The loop had not changed it.
         is_own: The program holds it, not a library.
+        is_lost_object: The loop had put an object or a function here, and nothing of its kind is here now.
     """
 
     path: str
@@ -34,6 +36,7 @@ class VariableDifference(NamedTuple):
     first: Any = MISSING
     is_settled: bool = True
     is_own: bool = True
+    is_lost_object: bool = False
 
     def __str__(self) -> str:
         if self.now is MISSING and not self.is_settled:
@@ -146,7 +149,10 @@ def differences(
         if other is None or not _is_alike(node, other):
             is_as_made = old is None or node.kind is Kind.OBJECT or _is_alike(node, old)
             is_settled = is_as_made and is_unchanged(then, a, first, was)
-            yield VariableDifference(path, _shown(then, a), _shown(now, b), _shown(first, began), is_settled, is_own)
+            is_lost = node.kind is Kind.OBJECT and node.first is None and is_walked(node.label.partition(":")[0])
+            is_lost = is_lost and (other is None or other.label != node.label)
+            shown = _shown(then, a), _shown(now, b), _shown(first, began)
+            yield VariableDifference(path, *shown, is_settled, is_own, is_lost)
             continue
         seen.add(a[0])
         module = node.label.partition(":")[0] if ":" in node.label else ""

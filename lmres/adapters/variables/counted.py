@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable
 from typing import Any
 
-_MAIN = threading.get_ident()
+from lmres.adapters.interpose import training_thread
 
 
 class Counted:
@@ -39,7 +38,7 @@ class Counted:
         return self._count(self.source.send(value), self.feeds)
 
     def _count(self, item: object, feeds: list[Counted]) -> object:
-        for each in (self, *feeds) if threading.get_ident() == _MAIN else ():
+        for each in (self, *feeds) if training_thread.is_current() else ():
             each.taken += 1
         return item
 

@@ -1,5 +1,5 @@
 """Read and write what CPython has no interface for: the variables and the value stack of a frame, the count of an
-``enumerate``, and the position of a text file whose lines are being read. No other module touches CPython's insides.
+``enumerate``, and the position of a text file whose lines are being read. Only ``itertools_state`` does the like.
 
 A ``for`` loop keeps its iterator on the value stack. CPython stores variables and stack in one array of pointers, and
 the bytecode tells which of them are in use (``bytecode``). A probe confirms the place of that array before any pointer
@@ -28,6 +28,8 @@ _WORD = ctypes.sizeof(ctypes.c_void_p)
 _VERSION = sys.version_info[:2]
 _BORROWED = int(_VERSION >= (3, 14))
 """The bit that marks a pointer which owns no reference."""
+_FRAME_FIELDS_END = object.__basicsize__ + 7 * _WORD
+"""Since Python 3.14, the tuple of overwritten variables is the last of a frame object's own fields."""
 _shown: dict[int, tuple[int, Mapping[int, object]]] = {}
 
 
@@ -38,7 +40,7 @@ def variables(frame: FrameType, only: Container[str] | None = None) -> dict[str,
     code, found = frame.f_code, {}
     cells, first = {*code.co_cellvars, *code.co_freevars}, _first_slot(frame)
     for at, name in enumerate(_names(code)):
-        value = _read(first + at * _WORD) if only is None or name in only else MISSING
+        value = read_pointer(first + at * _WORD) if only is None or name in only else MISSING
         if name in cells and type(value) is CellType:
             value = contents(value)
         if value is not MISSING:
@@ -64,11 +66,30 @@ def assign(frame: FrameType, name: str, value: object) -> None:
         return
     address = _first_slot(frame) + (len(names) - 1 - names[::-1].index(name)) * _WORD
     if name in code.co_cellvars or name in code.co_freevars:
-        _read(address).cell_contents = value
+        read_pointer(address).cell_contents = value
     else:
-        _write(address, value)
+        write_pointer(address, value)
     if _VERSION < (3, 11):  # it copies that dictionary back after each call of a trace function
         frame.f_locals[name] = value
+
+
+def release_overwritten(frame: FrameType) -> None:
+    """Free the values that ``assign`` has replaced in a frame.
+
+    Since Python 3.14 the value stack may borrow the reference of a variable. So the frame keeps each overwritten value
+    in a tuple until it ends, which for a training loop is never. The values that the stack still uses stay.
+    """
+    if not _BORROWED or not has_known_layout():
+        return
+    fields = range(id(frame) + object.__basicsize__, id(frame) + _FRAME_FIELDS_END, _WORD)
+    addresses = {_word(address): address for address in fields}
+    flow = flow_of(frame.f_code)
+    bottom = _first_slot(frame) + len(_names(frame.f_code)) * _WORD
+    slots = range(flow.depths.get(flow.index(frame.f_lasti), frame.f_code.co_stacksize))
+    in_use = {_word(bottom + slot * _WORD) & ~_BORROWED for slot in slots}
+    for kept in gc.get_referents(frame):
+        if type(kept) is tuple and id(kept) in addresses:
+            write_pointer(addresses[id(kept)], tuple(each for each in kept if id(each) in in_use))
 
 
 @contextlib.contextmanager
@@ -96,18 +117,26 @@ def on_stack(frame: FrameType, slot: int) -> Any:
     """Return the value in a slot that is in use."""
     if is_shown(frame) and slot in _shown[id(frame)][1]:
         return _shown[id(frame)][1][slot]
-    return _read(_first_slot(frame) + (len(_names(frame.f_code)) + slot) * _WORD)
+    return read_pointer(_first_slot(frame) + (len(_names(frame.f_code)) + slot) * _WORD)
 
 
 def put_on_stack(frame: FrameType, slot: int, value: object) -> None:
     """Replace the value in a slot that is in use, and that no running instruction has taken."""
-    _write(_first_slot(frame) + (len(_names(frame.f_code)) + slot) * _WORD, value)
+    write_pointer(_first_slot(frame) + (len(_names(frame.f_code)) + slot) * _WORD, value)
 
 
 def put_on_top(frame: FrameType, value: object) -> None:
     """Replace the value on top of the stack, before the frame's present instruction has begun."""
     flow = flow_of(frame.f_code)
     put_on_stack(frame, flow.depths[flow.index(frame.f_lasti)] - 1, value)
+
+
+def callee_slot(frame: FrameType) -> int | None:
+    """Return the slot of the function that the frame is about to call, or None if its instruction is no call."""
+    slot = flow_of(frame.f_code).callee(frame.f_lasti)
+    if slot is not None and on_stack(frame, slot) is MISSING:  # the place for a method is empty
+        return slot + 1
+    return slot
 
 
 def _names(code: CodeType) -> tuple[str, ...]:
@@ -119,15 +148,20 @@ def _word(address: int) -> int:
     return ctypes.c_size_t.from_address(address).value
 
 
-def _read(address: int) -> Any:
+def read_pointer(address: int) -> Any:
+    """Return the object whose pointer lies at this address, ``MISSING`` for a null pointer."""
     pointer = ctypes.c_size_t(_word(address) & ~_BORROWED)
     return ctypes.py_object.from_buffer(pointer).value if pointer.value else MISSING
 
 
-def _write(address: int, value: object) -> None:
-    old, owns = _read(address), not _word(address) & _BORROWED
-    ctypes.pythonapi.Py_IncRef(ctypes.py_object(value))
-    ctypes.c_size_t.from_address(address).value = id(value) | (_BORROWED and (value is None or type(value) is bool))
+def write_pointer(address: int, value: object) -> None:
+    """Replace the object whose pointer lies at this address. ``MISSING`` writes a null pointer."""
+    old, owns = read_pointer(address), not _word(address) & _BORROWED
+    pointer = 0
+    if value is not MISSING:
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(value))
+        pointer = id(value) | (_BORROWED and (value is None or type(value) is bool))
+    ctypes.c_size_t.from_address(address).value = pointer
     if old is not MISSING and owns:
         ctypes.pythonapi.Py_DecRef(ctypes.py_object(old))
 

@@ -6,10 +6,10 @@ import re
 import sys
 import sysconfig
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from inspect import CO_OPTIMIZED
 from pathlib import Path
-from types import FrameType, ModuleType
+from types import CodeType, FrameType, ModuleType
 from typing import Any
 
 from lmres.adapters.variables import frames
@@ -24,6 +24,9 @@ _MACHINERY = frozenset({"torch", "lmres", *sys.stdlib_module_names})
 _NOT_OF_PROGRAM = re.compile(r"__(.*__|.*_\d+|(import|compiled_fn)_.*)|.*_\d{8,}_c\d+")
 """Python's own globals, and those that ``torch.compile`` adds. The next process compiles again, and fails if it finds
 one of these names taken."""
+Calls = tuple[tuple[CodeType, int], ...]
+"""The code and the line of each frame of a stack, outermost first."""
+_setup_calls: Calls = ()
 
 
 @functools.cache
@@ -67,12 +70,39 @@ def stack(frame: FrameType | None) -> list[FrameType]:
     return found[::-1]
 
 
+def calls_of(running: Sequence[FrameType]) -> Calls:
+    return tuple((frame.f_code, frame.f_lineno) for frame in running)
+
+
+def common_depth(calls: Calls, running: Sequence[FrameType]) -> int:
+    """Return how many of the outermost frames of a stack still make these calls."""
+    depth = 0
+    for (code, line), frame in zip(calls, running, strict=False):
+        if frame.f_code is not code or frame.f_lineno != line:
+            break
+        depth += 1
+    return depth
+
+
+def set_setup_calls(calls: Calls) -> None:
+    """Name the outermost frames whose loops are part of the setup. See ``program.setup_loops``."""
+    global _setup_calls
+    _setup_calls = calls
+
+
+def setup_depth(running: Sequence[FrameType]) -> int:
+    """Return how many of the outermost frames of a stack run only setup loops."""
+    return common_depth(_setup_calls, running)
+
+
 @dataclass(frozen=True, slots=True)
 class Scope:
     """The variables of a function (``frame``), of a module (``names``), or of a module that runs (both)."""
 
     frame: FrameType | None
     names: dict[str, object] | None = None
+    is_of_setup: bool = False
+    """The frame's loops are setup loops, so their positions are not captured."""
 
     def variables(self) -> dict[str, Any]:
         if self.names is not None:
@@ -90,7 +120,9 @@ class Scope:
     @property
     def is_in_loop(self) -> bool:
         """Whether a loop runs that assigns variables. One that only retries a call is no part of a training."""
-        return self.frame is not None and bool(flow_of(self.frame.f_code).variables(self.frame.f_lasti)[0])
+        if self.frame is None or self.is_of_setup:
+            return False
+        return bool(flow_of(self.frame.f_code).variables(self.frame.f_lasti)[0])
 
 
 def scope_of(frame: FrameType) -> Scope:
@@ -102,13 +134,16 @@ def scope_of(frame: FrameType) -> Scope:
     return Scope(frame, frame.f_globals if is_module else names)
 
 
-def scopes(frame: FrameType | None, *, of_set_up: bool = False) -> dict[str, Scope]:
+def scopes(frame: FrameType | None, *, of_set_up: bool = False, setup_calls: Calls | None = None) -> dict[str, Scope]:
     """Return the scopes up to this frame, by names that the next process has too. ``of_set_up``: without the functions
-    that a loop has called."""
+    that a loop has called. ``setup_calls``: in place of those from ``set_setup_calls``."""
     found: dict[str, Scope] = {}
     running, is_inner = stack(frame), False
-    for each in running:
+    setup_frames = setup_depth(running) if setup_calls is None else common_depth(setup_calls, running)
+    for depth, each in enumerate(running):
         scope = scope_of(each)
+        if depth < setup_frames:
+            scope = replace(scope, is_of_setup=True)
         name = module_of(each) + ("" if scope.names is each.f_globals else f":{each.f_code.co_name}")
         while name in found:
             name += "'"

@@ -23,7 +23,7 @@ import torch
 import xxhash
 from torch.utils.hooks import RemovableHandle
 
-from lmres.adapters.variables import frames, names, values
+from lmres.adapters.variables import frames, itertools_state, late_hooks, names, values
 from lmres.adapters.variables.bytecode import flow_of
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.names import is_walked, label_of
@@ -40,6 +40,7 @@ NAMED = "named"
 """The data of a function or a class, which is found by its name."""
 CODE = f"{BESIDE}code>"
 """The attribute by which an inner function is made anew."""
+_DEFAULT = "default argument "
 CONTAINERS = (OrderedDict, dict, list, deque, set)
 MEMBERS = {".": "_parameters", ":": "_buffers", "/": "_modules"}
 """The members of a module are shown as attributes whose names begin with these signs."""
@@ -203,6 +204,9 @@ def _module(value: torch.nn.Module) -> GraphNode:
     found = {name: each for name, each in own.items() if name not in _OF_MODULES}
     if _is_wrapper(kind):
         found = _public(found)
+    for hook, state in own.get("_comm_hooks", ()):  # DDP's reducer holds both, so they are changed in place
+        found[f"{BESIDE}communication hook>"] = hook
+        found[f"{BESIDE}state of the communication hook>"] = state
     for sign, members in MEMBERS.items():
         for name, each in own[members].items():
             found[sign + name] = each
@@ -210,9 +214,12 @@ def _module(value: torch.nn.Module) -> GraphNode:
 
 
 def _hooks_in(own: dict[str, Any]) -> dict[str, object]:
-    """Return the program's own hooks of a module or an optimizer, by their positions."""
+    """Return the program's own hooks of a module or an optimizer by their positions, and the ``late_hooks``."""
     held = [name for name in HOOKS if own.get(name)]
-    return {f"{name} {at}": own[name][key] for name in held for at, key in enumerate(_own_hooks(own[name]))}
+    found = {f"{name} {at}": own[name][key] for name in held for at, key in enumerate(_own_hooks(own[name]))}
+    for name, (hooks, key) in late_hooks.find(own, _is_own).items():
+        found[name] = hooks[key]
+    return found
 
 
 def _own_hooks(hooks: dict[int, object]) -> list[int]:
@@ -241,6 +248,11 @@ def set_attribute(owner: Any, name: str, value: object) -> None:
     elif kind is types.FunctionType and name in owner.__code__.co_freevars:
         if value is not MISSING:
             owner.__closure__[owner.__code__.co_freevars.index(name)].cell_contents = value
+    elif kind is types.FunctionType and name.startswith(_DEFAULT):
+        if value is not MISSING:
+            defaults = list(owner.__defaults__)
+            defaults[int(name.removeprefix(_DEFAULT))] = value
+            owner.__defaults__ = tuple(defaults)
     elif (slot := _layout(kind).slots.get(name)) is not None:
         if value is MISSING:
             slot.__delete__(owner)
@@ -256,6 +268,8 @@ def _set_in_dict(owner: object, name: str, value: object) -> None:
     key: str | int = name
     if issubclass(type(owner), torch.nn.Module) and name[0] in MEMBERS:
         own, key = own[MEMBERS[name[0]]], name[1:]
+    elif name.startswith(late_hooks.PREFIX):  # only its iteration installs one, which may do more than that
+        own, key = late_hooks.find(own, _is_own).get(name, ({}, name))
     elif name.startswith(HOOKS) and " " in name:
         hooks, at = name.split()
         own, known = own[hooks], _own_hooks(own[hooks])
@@ -324,6 +338,10 @@ def _function(value: types.FunctionType) -> GraphNode:
         found = {name: each for name, each in cells if each is not MISSING and name != "__class__"}
         if not (value.__defaults__ or value.__kwdefaults__ or "__class__" in value.__code__.co_freevars):
             found[CODE] = names.label_of_code(value)
+    if "<" in value.__qualname__ and is_walked(module):  # an inner function may bind values as defaults
+        for at, each in enumerate(value.__defaults__ or ()):
+            if issubclass(type(each), (torch.Tensor, float)):
+                found[f"{_DEFAULT}{at}"] = each
     if is_own:
         found |= vars(value)
         defaults = enumerate(value.__defaults__ or ())
@@ -359,7 +377,10 @@ def _frame(kind: Kind, label: str, scope: Scope) -> GraphNode:
     kept = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount] if kind is Kind.GENERATOR else ()
     dead = {name for name in unread if name not in kept and not isinstance(found.get(name), (str, int, os.PathLike))}
     node = _with(label, {name: each for name, each in found.items() if name not in dead}, kind, sorted(assigned))
-    node.items = [frames.on_stack(frame, slot) for slot in flow.iterators(offset) if frames.has_known_layout()]
+    if scope.is_of_setup:
+        node.data = []
+    elif frames.has_known_layout():
+        node.items = [frames.on_stack(frame, slot) for slot in flow.iterators(offset)]
     return node
 
 
@@ -401,8 +422,8 @@ def yield_of(generator: Any) -> int:
 def _iterator(value: Any) -> GraphNode:
     try:
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore", DeprecationWarning)  # of itertools, which tells nothing since 3.14
-            make, arguments, *state = value.__reduce__()
+            warnings.simplefilter("ignore", DeprecationWarning)  # of itertools, in Python 3.12 and 3.13
+            make, arguments, *state = itertools_state.reduce(value)
     except TypeError:
         return _hidden(value)
     if make is iter and len(arguments) == 1 and type(arguments[0]) is range and state[:1] not in ([], [None]):

@@ -116,7 +116,7 @@ def walk(
                 node.names, node.values, node.items = list(old), list(old.values()), ()
             elif node.kind is Kind.ITERATOR and is_first:
                 node.names = node.values = ()  # what it has stored is of the first round
-            elif node.label == "itertools:cycle" and node.values[0] and _bytes(node.values[0][0]) > MAX_BYTES:
+            elif node.label == "itertools:cycle" and any(_bytes(state[0]) > MAX_BYTES for state in node.values):
                 node = GraphNode(Kind.HIDDEN, node.label)  # it may have stored a whole data set
             if node.values:
                 node.values = parts_of(node.values)

@@ -26,7 +26,7 @@ from torch.utils.data import DataLoader
 from lmres.adapters.capture.restore import OUT_OF_MEMORY
 from lmres.adapters.capture.tensors import DTYPES
 from lmres.adapters.runtime.interrupts import pass_on
-from lmres.adapters.variables import compare, frames, names, values, views
+from lmres.adapters.variables import compare, frames, itertools_state, names, values, views
 from lmres.adapters.variables.baseline import digest_of_array, digest_of_tensor
 from lmres.adapters.variables.bytecode import flow_of
 from lmres.adapters.variables.counted import bare
@@ -559,6 +559,7 @@ class GraphWriter:
             is_stale = name in assigned and name in unread and name not in node.names
             if is_stale and issubclass(type(each), torch.Tensor) and each.is_cuda:
                 scope.assign(name, None)
+        frames.release_overwritten(frame)
         slots, running = flow.iterators(frames.offset(frame)), flow.instructions[flow.index(frame.f_lasti)].opname
         is_asked = node.kind is Kind.SCOPE and running in ("FOR_ITER", "SEND") and not frames.is_shown(frame)
         if len(slots) != len(node.items):
@@ -585,7 +586,7 @@ class GraphWriter:
         self._drain()  # an iterator of a list takes no place beyond its end
         made = views.ITERATORS[node.label](*arguments)
         if state is not None:
-            made.__setstate__(state)
+            itertools_state.set_state(made, state)
         return made
 
     def _generator(self, index: int, live: Any, was: _Nodes) -> object:

@@ -152,6 +152,10 @@ def _as_described(made: torch.Tensor, described: Described) -> torch.Tensor:
     return made.requires_grad_() if described.grad else made
 
 
+restarted_files: set[tuple[int, int]] = set()
+"""The device and the inode of each file that a resume has begun anew. A captured position does not apply to it."""
+
+
 def file_at(node: GraphNode, path: str, live: Any) -> object:
     """Return the open file of a node, at its position. A log that is not appended to loses the lines of lost steps."""
     _, mode, encoding, at = node.data
@@ -167,7 +171,9 @@ def file_at(node: GraphNode, path: str, live: Any) -> object:
         return live
     live.flush()
     is_placed = "a" not in mode and "a" not in live.mode and (at > 0 or "+" in mode)
-    if is_placed and path == node.data[0] and at <= os.fstat(live.fileno()).st_size:
+    status = os.fstat(live.fileno())
+    is_same_file = path == node.data[0] and (status.st_dev, status.st_ino) not in restarted_files
+    if is_placed and is_same_file and at <= status.st_size:
         live.seek(at)
         if "r" not in mode and "+" not in mode:
             live.truncate()

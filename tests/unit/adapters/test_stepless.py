@@ -2,7 +2,7 @@
 
 from unittest.mock import Mock
 
-from lmres.adapters.program.boundaries import STEPLESS_FORWARDS
+from lmres.adapters.program.boundaries import STEPLESS_BACKWARDS
 from lmres.adapters.program.engine import ProgramEngine
 from tests.messages import mentions
 
@@ -11,13 +11,15 @@ class Model:
     """A stand-in for any module."""
 
 
-def test_forwards_without_a_step_end_the_protection_with_a_reason() -> None:
+def test_backwards_without_a_step_end_the_protection_with_a_reason() -> None:
     problems: list[str] = []
     engine = ProgramEngine(resume_step=0, on_step=lambda step: None, on_problem=problems.append)
     engine.protect_with(Mock())
     model = Model()
-    for count in range(STEPLESS_FORWARDS + 1):
+    for count in range(STEPLESS_BACKWARDS):
         assert problems == [], count
         engine.forward(model, ((), {}))
+        engine.forward(model, ((), {}))  # forwards alone do not count: an agent may act long before it learns
+        engine.backward((), is_of_loss=True)
     assert mentions(problems[0], "without", "torch.optim")
     assert engine.checkpointer is None

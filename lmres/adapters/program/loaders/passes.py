@@ -6,7 +6,6 @@ each pass, and a batch costs only a count.
 
 import functools
 import itertools
-import threading
 import weakref
 import zlib
 from collections import deque
@@ -19,7 +18,7 @@ from torch.utils.data.dataloader import DataLoader, _DatasetKind
 from torch.utils.data.dataloader import _BaseDataLoaderIter as LoaderIterator
 
 from lmres.adapters.capture import rng
-from lmres.adapters.interpose import patches, table
+from lmres.adapters.interpose import patches, table, training_thread
 from lmres.adapters.program.loaders import streams
 from lmres.adapters.program.loaders.streams import is_stateful
 from lmres.adapters.program.loaders.workers import Restart, Task, WorkerAnswer, WorkerNote
@@ -214,7 +213,6 @@ class Passes:
         self._held = HELD_BATCHES
         self._on_error: Callable[[], None] = lambda: None
         self._engine = engine
-        self._main = threading.get_ident()
         self._numbers = itertools.count()
         self._iterators: weakref.WeakValueDictionary[int, LoaderIterator] = weakref.WeakValueDictionary()
         views.SPECIAL[LoaderIterator] = _view
@@ -304,7 +302,7 @@ class Passes:
             mine = vars(iterator).get(_PASS)
             if mine is None:
                 return original(iterator)
-            mine.is_in_thread = threading.get_ident() != self._main
+            mine.is_in_thread = not training_thread.is_current()
             try:
                 with engine.ours:
                     if mine.move.load is None:

@@ -33,6 +33,7 @@ from lmres.rendezvous.protocol.planner import (
     hang_reports,
     network,
     numbers,
+    odd_hosts,
     ordering,
     planning,
     preemption,
@@ -421,7 +422,11 @@ def _judge(rules: RecoveryRules, newest: Plan, case: Case) -> Decision:
     is_network = network.is_at_fault(view, newest, first, streak)
     outage = network.next_outage(newest, step, cause, lasted_ms, is_network=is_network)
     crawls = 0 if is_network else fallback.next_crawls(newest, cause)
-    is_avoided = undone or (newest.checks_hosts and first is not None and not first.fit)  # by the next plan
+    misfits = odd_hosts.misfits(view, newest, cause)
+    vacant = [*vacant, *misfits]
+    if not misfits:
+        case = replace(case, remark=odd_hosts.remark(view, newest, cause))
+    is_avoided = undone or misfits or (newest.checks_hosts and first is not None and not first.fit)  # by the next plan
     if is_avoided or (is_network and step > newest.recovery_step):
         choice = fallback.uncounted(newest)
     elif is_network or fallback.is_consequence(newest, cause):

@@ -263,11 +263,14 @@ def readmit_advice(view: View) -> str:
 def differences(view: View) -> dict[str, tuple[str, ...]]:
     """Return the live nodes whose equipment is not that of most active nodes, and how. In a tie the first slot counts.
 
-    A node that was just lost still counts, and what a node has not reported is no difference.
+    A node that was just lost still counts, and what a node has not reported is no difference. After a failed resume,
+    the nodes that took its snapshot count in place of the active ones.
     """
 
     def compared() -> dict[str, tuple[str, ...]]:
         known, newest = {(e.node_id, e.incarnation): e.parts for _, e in view.under(Equipment)}, view.newest_plan()
+        if newest is not None and newest.fallback.failures:
+            newest = plan_of_snapshot(view, newest) or newest
         counts: dict[str, Counter[str]] = {}
         for node in newest.active if newest is not None else ():
             for name, value in known.get((node.node_id, node.incarnation), {}).items():
@@ -280,6 +283,14 @@ def differences(view: View) -> dict[str, tuple[str, ...]]:
         }
 
     return view.derived("differences", compared)
+
+
+def plan_of_snapshot(view: View, newest: Plan) -> Plan | None:
+    """Return the plan whose workers took the snapshot that ``newest`` restores. None if an earlier job took it."""
+    plan: Plan | None = newest
+    while plan is not None and plan.origin != newest.recovery_origin:
+        plan = view.get(Plan, plan.generation - 1)
+    return plan
 
 
 def silent_neighbours(view: View, newest: Plan, vacancies: list[Vacancy], silent: Collection[str]) -> list[str]:

@@ -1,0 +1,45 @@
+"""Find the objects that the loop has created and that a new process could not build from the snapshot alone.
+
+Restoring imports nothing and runs no constructor. So it cannot build an object whose class is defined inside a function
+or in a module that the loop has imported, nor one with a finalizer, nor some inner functions. A resume gets such an
+object by rerunning the iteration that created it (``structure``), and then writes the captured values into it.
+"""
+
+import sys
+import types
+
+from lmres.adapters.variables import names, views
+from lmres.adapters.variables.nodes import GraphNode, Kind
+from lmres.adapters.variables.walk import Walk
+
+
+class LateObjects:
+    """Create it at the end of the setup."""
+
+    def __init__(self) -> None:
+        self._modules_of_setup = frozenset(sys.modules)
+        self._verdicts: dict[str, bool] = {}
+
+    def labels(self, walked: Walk) -> set[str]:
+        """Return the qualified names of the classes and functions of these objects."""
+        found = set()
+        for node, value in zip(walked.graph, walked.objects, strict=True):
+            if node.first is not None or node.kind not in (Kind.OBJECT, Kind.TUPLE):
+                continue
+            if node.label not in self._verdicts:
+                self._verdicts[node.label] = self._needs_its_iteration(node, value)
+            if self._verdicts[node.label]:
+                found.add(node.label)
+        return found
+
+    def _needs_its_iteration(self, node: GraphNode, value: object) -> bool:
+        module, _, name = node.label.partition(":")
+        if not name or not names.is_walked(module):
+            return False
+        if module not in self._modules_of_setup:
+            return True
+        if type(value) is types.FunctionType:
+            return "<" in name and views.CODE not in node.names
+        if node.data == views.NAMED:
+            return "<locals>" in name
+        return names.find(node.label) is not type(value) or hasattr(type(value), "__del__")

@@ -1,0 +1,194 @@
+"""Tell the loops that only lead to a training from the loops that belong to it.
+
+A command-line library or a retry loop calls ``main`` from a loop, and usually calls it once. Everything that ``main``
+does before its own loop is setup, and must run as in a first start. So a loop is a *setup loop* if the call that it is
+making has built the optimizers, or if only an exception could make it repeat. A setup loop is not on the call path of a
+snapshot. It becomes a training loop when it is seen to repeat, as the loop over the folds of a cross-validation does.
+
+A sweep that takes its trials from a database is a training loop from the start. If its first iteration were rerun as
+setup, it would begin another trial.
+"""
+
+from __future__ import annotations
+
+import ast
+import functools
+import sys
+import weakref
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+from types import FrameType, ModuleType
+
+from lmres.adapters.program.source import function_of
+from lmres.adapters.proof import ranks
+from lmres.adapters.variables import frames, scopes
+from lmres.adapters.variables.bytecode import flow_of
+from lmres.adapters.variables.nodes import ATOMS
+from lmres.adapters.variables.scopes import Calls, calls_of, common_depth, scope_of, stack
+
+_DATABASES = frozenset({"sqlite3", "sqlalchemy"})
+
+
+@dataclass(slots=True)
+class _SetupFrame:
+    """A frame that runs setup loops. ``depth``: its index in the stack. ``variables``: what its loops have assigned."""
+
+    depth: int
+    variables: dict[str, object] = field(default_factory=dict)
+
+
+class SetupLoops:
+    """Finds the setup loops of this process, and notices when one repeats.
+
+    Args:
+        on_change: Called when the set of setup loops has changed.
+    """
+
+    def __init__(self, on_change: Callable[[], None]) -> None:
+        self.calls: Calls = ()
+        """The outermost frames of the program, down to the last one that runs a setup loop."""
+        self.max_depth = sys.maxsize
+        """A resume sets this to the length that ``calls`` had at its snapshot."""
+        self._on_change = on_change
+        self._frames: list[_SetupFrame] = []
+        self._is_decided = False
+        self._may_follow_sweep = False
+        self._has_rebuilt_optimizer = False
+        self._first_parameter: Calls | None = None
+        self._optimizers: list[tuple[weakref.ref[object], Calls]] = []
+
+    def later_calls(self) -> list[Calls]:
+        """Return each value that ``calls`` may take later, when a setup loop has repeated."""
+        return [self._calls_down_to(self._frames[:count]) for count in range(len(self._frames))]
+
+    def note_parameter(self) -> None:
+        """Note that the program creates a parameter. That locates the setup if there is no optimizer yet."""
+        if self._first_parameter is None:
+            self._first_parameter = calls_of(stack(sys._getframe()))
+
+    def note_optimizer(self, optimizer: object, *, has_trained: bool) -> None:
+        """Note that the program has built an optimizer. ``has_trained``: a training loop has begun before."""
+        if self._is_decided and not self._frames:
+            return
+        running = stack(sys._getframe())
+        calls = calls_of(running)
+        if not has_trained:
+            self._optimizers.append((weakref.ref(optimizer), calls))
+        elif not any(map(_runs_loop, running[len(self.calls) :])):
+            self._has_rebuilt_optimizer |= any(calls == earlier for _, earlier in self._optimizers)
+
+    def at_forward(self, frame: FrameType) -> None:
+        """Find the setup loops at the first forward that is inside any loop."""
+        if self._is_decided:
+            return
+        running = stack(frame)
+        builders = [calls for optimizer, calls in self._optimizers if optimizer() is not None]
+        built_depth = min(common_depth(calls, running) for calls in builders or [self._first_parameter or ()])
+        looping = [depth for depth, each in enumerate(running) if _runs_loop(each)]
+        found = []
+        self._may_follow_sweep = True
+        for depth in looping:
+            each = running[depth]
+            is_retry = depth != looping[-1] and not flow_of(each.f_code).repeats_without_exception(each.f_lasti)
+            if depth >= self.max_depth or not (depth < built_depth or is_retry):
+                break
+            if not is_retry and _uses_database(each):
+                self._may_follow_sweep = False
+                ranks.announce_sweep()
+                break
+            found.append(depth)
+        self._decide(running, found)
+
+    def at_first_loop(self, frame: FrameType) -> None:
+        """Take all loops above this frame for setup loops. A resume is at the first loop of its call path."""
+        running = stack(frame)
+        self._may_follow_sweep = False
+        self._decide(running, [depth for depth, each in enumerate(running[:-1]) if _runs_loop(each)])
+
+    def remember_variables(self, frame: FrameType) -> None:
+        """Note the variables of the setup loops. A later change of one shows that its loop has repeated."""
+        running = stack(frame) if self._frames else []
+        for each in self._frames:
+            if each.depth < common_depth(self.calls, running):
+                each.variables = _loop_variables(running[each.depth])
+
+    def check(self, frame: FrameType, *, is_repeated: bool = False) -> None:
+        """Turn a setup loop that has repeated into a training loop, together with the loops inside it.
+
+        Args:
+            frame: The innermost frame of the program.
+            is_repeated: The caller knows that one of the loops has repeated.
+        """
+        if not self._frames:
+            return
+        running = stack(frame)
+        shared = common_depth(self.calls, running)
+        for count, each in enumerate(self._frames):
+            if each.depth >= shared:
+                if each.depth == shared < len(running) and self._is_in_same_loop(running[shared], shared):
+                    self._keep(self._frames[:count])
+                return
+            if _loop_variables(running[each.depth]) != each.variables:
+                self._keep(self._frames[:count])
+                return
+        if is_repeated or self._has_rebuilt_optimizer:
+            self._keep(self._frames[:-1])
+
+    def follow_sweep(self) -> None:
+        """After a step, treat the innermost setup loop as a sweep if another rank runs one, which this rank follows."""
+        if self._may_follow_sweep and self._frames and ranks.has_sweep():
+            self._keep(self._frames[:-1])
+        self._may_follow_sweep = False
+
+    def _is_in_same_loop(self, frame: FrameType, depth: int) -> bool:
+        code, line = self.calls[depth]
+        return frame.f_code is code and any(loop.has(line) for loop in function_of(frame).running(frame))
+
+    def _decide(self, running: Sequence[FrameType], depths: Iterable[int]) -> None:
+        self._is_decided = True
+        self.calls = calls_of(running)
+        self._keep([_SetupFrame(depth, _loop_variables(running[depth])) for depth in depths])
+
+    def _keep(self, kept: list[_SetupFrame]) -> None:
+        self._frames = kept
+        self._has_rebuilt_optimizer = False
+        self.calls = self._calls_down_to(kept)
+        scopes.set_setup_calls(self.calls)
+        self._on_change()
+
+    def _calls_down_to(self, kept: Sequence[_SetupFrame]) -> Calls:
+        return self.calls[: kept[-1].depth + 1] if kept else ()
+
+
+def _runs_loop(frame: FrameType) -> bool:
+    return bool(function_of(frame).running(frame))
+
+
+def _loop_variables(frame: FrameType) -> dict[str, object]:
+    """Return something comparable for each variable that the frame's loops assign, without keeping objects alive."""
+    assigned = flow_of(frame.f_code).variables(frame.f_lasti)[0]
+    names = scope_of(frame).names
+    values = frames.variables(frame, assigned) if names is None else {name: names.get(name) for name in assigned}
+    return {name: value if type(value) in ATOMS else id(value) for name, value in values.items()}
+
+
+def _uses_database(frame: FrameType) -> bool:
+    """Return whether the frame's loop names a database connection, or an object of a library that is built on one."""
+    loop = function_of(frame).running(frame)[0]
+    names = {node.id for node in ast.walk(loop.statement.node) if isinstance(node, ast.Name)}
+    variables = frame.f_globals | scope_of(frame).variables()
+    modules = (str(type(variables.get(name)).__module__) for name in names)
+    return any(_is_database_package(module.partition(".")[0]) for module in modules)
+
+
+@functools.cache
+def _is_database_package(package: str) -> bool:
+    if package in _DATABASES:
+        return True
+    if package in sys.stdlib_module_names or package == "torch":
+        return False
+    for name, module in list(sys.modules.items()):
+        is_of_package = name.partition(".")[0] == package and type(module) is ModuleType
+        if is_of_package and not _DATABASES.isdisjoint(vars(module)):
+            return True
+    return False

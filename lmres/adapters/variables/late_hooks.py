@@ -1,0 +1,88 @@
+"""Find the hooks that were installed during the training and may hold a state.
+
+A resume installs such a hook again by rerunning its iteration, but with other weights. So a mask or a threshold that the
+hook has computed from the weights must come from the snapshot. The hooks of the setup are not walked for this, because
+the next setup builds them in the same way.
+"""
+
+import functools
+import types
+from collections import Counter
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from torch.utils.hooks import RemovableHandle
+
+from lmres.adapters.variables.names import is_walked
+
+PREFIX = "late hook "
+"""Begins the attribute names of these hooks in a graph."""
+MAX_COPIES = 3
+"""Of one hook. A library may add it again in each step, as TRL's DPO does. If that matters, a repeated step differs."""
+OF_TENSORS = ("_backward_hooks", "_post_accumulate_grad_hooks")
+OF_MODULES_AND_OPTIMIZERS = {
+    "_forward_pre_hooks": "forward pre-hook",
+    "_forward_hooks": "forward hook",
+    "_backward_pre_hooks": "backward pre-hook",
+    "_backward_hooks": "backward hook",
+    "_optimizer_step_pre_hooks": "step pre-hook",
+    "_optimizer_step_post_hooks": "step hook",
+}
+_WITH_ADAPTER = ("torch", "deepspeed", "megatron")
+"""The hooks of these packages lead to internals that their adapters capture."""
+_first_late_id: int | None = None
+
+
+def end_setup() -> None:
+    """Count all hooks that are installed from now on as late."""
+    global _first_late_id
+    _first_late_id = RemovableHandle.next_id
+
+
+def find(attributes: dict[str, Any], is_shown: Callable[[object], bool]) -> dict[str, tuple[dict[int, object], int]]:
+    """Return the late hooks of a module and its parameters, or of an optimizer.
+
+    Args:
+        attributes: Those of the module or the optimizer.
+        is_shown: Whether a hook of the object itself is in the graph already.
+
+    Returns:
+        The dictionary and the key of each hook, by a name that is the same in the next process.
+    """
+    found: dict[str, tuple[dict[int, object], int]] = {}
+    if _first_late_id is None or _first_late_id == RemovableHandle.next_id:
+        return found
+    for place, hooks in _hook_tables(attributes):
+        copies: Counter[str] = Counter()
+        for key, hook in reversed(hooks.items()):
+            is_late = type(key) is int and key >= _first_late_id
+            if not is_late or not _may_hold_state(hook) or (place in attributes and is_shown(hook)):
+                continue
+            name = getattr(definition_of(hook), "__name__", "")
+            copies[name] += 1
+            if copies[name] <= MAX_COPIES:
+                found[f"{PREFIX}{name} {copies[name]} in {place}"] = hooks, key
+    return found
+
+
+def definition_of(hook: object) -> object:
+    """Return the function or the class that has the code of a hook."""
+    inner = hook.func if isinstance(hook, functools.partial) else hook
+    return inner if hasattr(inner, "__code__") else type(inner)
+
+
+def _hook_tables(attributes: dict[str, Any]) -> Iterator[tuple[str, dict[int, object]]]:
+    for kind in OF_MODULES_AND_OPTIMIZERS:
+        if attributes.get(kind):
+            yield kind, attributes[kind]
+    for name, parameter in attributes.get("_parameters", {}).items():
+        for kind in OF_TENSORS:
+            if hooks := getattr(parameter, kind, None):
+                yield f"{name}.{kind}", hooks
+
+
+def _may_hold_state(hook: object) -> bool:
+    if type(hook) is types.FunctionType and not (hook.__closure__ or hook.__defaults__):
+        return False
+    module = str(definition_of(hook).__module__)
+    return is_walked(module) and module.partition(".")[0] not in _WITH_ADAPTER
