@@ -49,6 +49,21 @@ def test_the_next_job_continues_a_program_that_has_stopped_itself_by_its_clock(n
     assert [life.level for life in lives[1:4]] == [("exact", "")] * 3
 
 
+@pytest.mark.parametrize("saves", [False, True])
+@pytest.mark.parametrize("shape", ["both_loops", "flag_of_both_loops"])
+def test_the_next_job_trains_on_if_the_outer_loop_tests_the_flag_too(nursery, tmp_path, shape, saves):
+    lives = chain(nursery, tmp_path, shape, saves=saves, ranks=2)
+    assert [life.level for life in lives[1:4]] == [("exact", "")] * 3
+
+
+def test_the_last_attempt_continues_from_the_programs_own_checkpoint_of_that_step(nursery, tmp_path):
+    trial = Trial(nursery, tmp_path / "run", "stops_itself.py", "agreed", str(tmp_path), ranks=2)
+    trial.recorded(6)
+    last = trial.resumed(6, settings={"is_new_job": True, "failures": 2, "direct": True})
+    assert steps(last) == [7, 8, 9, 10, 11, 12], last.err
+    assert last.level[0] == "own_checkpoint"
+
+
 @pytest.mark.parametrize("shape", ["budget", "interval"])
 def test_a_program_that_stops_after_some_steps_goes_on_from_its_own_checkpoint(nursery, tmp_path, shape):
     lives = chain(nursery, tmp_path, shape, saves=True)

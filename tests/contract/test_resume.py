@@ -60,13 +60,6 @@ def test_an_adapter_that_fails_in_the_restore_costs_only_exactness(program: Star
     assert level == "state" and "no such layer" in reason
 
 
-def test_a_communication_hook_with_a_state_is_reported_as_unprotected(program: Start) -> None:
-    recorded = program("groups.py", "hook", ranks=2).live("record", "record")
-    assert recorded.codes == [0, 0], recorded.err
-    assert "PowerSGDState" in recorded.noted("off")[0][1]
-    assert not recorded.noted("captured")
-
-
 def test_a_program_that_needs_old_graphs_at_every_step_is_not_protected(program: Start) -> None:
     recorded = program("across.py", "never").live("record", "record")
     assert recorded.codes == [0], recorded.err

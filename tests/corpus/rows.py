@@ -195,8 +195,9 @@ FORMS = [
     *own("forms", "communication_hooks.py", "error_feedback", ranks=2, kills=()),
     *own("forms", "compressed_logs.py", edge=24, needs_files=True, varies=["log.*"]),
     *own("forms", "followed_sweep.py", ranks=2, needs_files=True),
-    *own("forms", "followed_sweep.py", "optuna", ranks=2, needs_files=True, python="libraries", varies=["study.db"]),
 ]
+# Only an agent stops rank 0 before optuna records the error of its peer.
+OPTUNA = own("forms", "followed_sweep.py", "optuna", ranks=2, python="libraries", varies=["study.db"], way="agents")
 
 NATIVE = [
     *own("native", "native.py", "--mode ddp, --mode ddp --workers 2, --mode fsdp2", ranks=2, edge=16),
@@ -287,5 +288,5 @@ TRAINERS = [
 ]
 
 FORKED = [*SMALL, *FAILING, *EFFECTS, *BUILT, *FORMS, *NATIVE, *FRAMEWORKS, *LIBRARIES, *TRAINERS]
-ROWS = [*FORKED, *(replace(row, way="agents") for row in FORKED if row.kills)]
+ROWS = [*FORKED, *(replace(row, way="agents") for row in FORKED if row.kills), *OPTUNA]
 assert len({row.name for row in ROWS}) == len(ROWS), "two rows have the same name"

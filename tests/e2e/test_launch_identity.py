@@ -6,6 +6,7 @@ import pytest
 import torch
 
 from lmres.drill.cluster import free_port
+from tests.e2e.cluster import wait_until
 from tests.e2e.prefixed import STATE, WAIT_S, Shell, experiment_results, plain_experiments
 from tests.e2e.programs.state.common import net
 
@@ -55,6 +56,7 @@ def test_only_the_same_training_continues_an_unfinished_one(tmp_path):
     settings.write_text('{"dropout": 0.2}')
     pretrained = net().state_dict()
     torch.save(pretrained, tmp_path / "pretrained.pt")
+    torch.save(pretrained, tmp_path / "pretrained-20260101.pt")
     with Shell(tmp_path) as shell:
         (tmp_path / "stop-out").touch()
         assert shell.run(line) == [1]
@@ -69,6 +71,7 @@ def test_only_the_same_training_continues_an_unfinished_one(tmp_path):
 
         assert "SEED has changed; the seed was 1, is 2" in refusal(SEED="2")
         assert "HP_DROPOUT has changed" in refusal(HP_DROPOUT="0.3")
+        assert "PRETRAINED has changed" in refusal(PRETRAINED="pretrained-20260101.pt")
         settings.write_text('{"dropout": 0.5}')
         assert "settings.json has changed" in refusal()
         settings.write_text('{"dropout": 0.2}')
@@ -134,6 +137,35 @@ def test_a_wrapper_keeps_its_signal_and_restarted_workers_keep_their_input(tmp_p
         run.send_signal(signal.SIGUSR1)
         assert run.wait(WAIT_S) == 0
         assert shell.log.count("read five") == 2
+
+
+def test_a_program_that_skips_a_finished_training_is_continued_and_keeps_its_background_work(tmp_path):
+    """Its ranks also meet through a file, in which the stopped workers leave their addresses."""
+    source = (STATE / "experiment.py").read_text()
+    source = source.replace('args.store and f"tcp://{args.store}"', repr(f"file://{tmp_path}/store"))
+    upload = "timeout 100 sh -c 'until [ -e ended ]; do sleep 0.1; done; touch uploaded' &"
+    ending = f'\nif not os.path.exists("out/last.pt"):\n    main()\n    os.system("{upload}")'
+    (tmp_path / "train.py").write_text(source.replace("\nmain()", ending))
+    (tmp_path / "kill-out").touch()
+    with Shell(tmp_path, PYTHONPATH=str(STATE)) as shell:
+        assert shell.run("lmres run -- torchrun --standalone --nproc-per-node=2 train.py --own-checkpoint") == [0]
+        (tmp_path / "ended").touch()
+        wait_until("the upload in the background", (tmp_path / "uploaded").exists, WAIT_S)
+        assert len(experiment_results(tmp_path)) == 2
+        assert shell.log.count("rank 0 step 2\n") == 1
+        assert not (tmp_path / "store").exists()
+
+
+def test_ctrl_c_reaches_the_program_as_a_keyboard_interrupt(tmp_path):
+    source = (STATE / "experiment.py").read_text().replace("STEPS = 40", "STEPS = 10**6")
+    ending = '\ntry:\n    main()\nexcept KeyboardInterrupt:\n    Path("interrupted").touch()'
+    (tmp_path / "train.py").write_text(source.replace("\nmain()", ending))
+    with Shell(tmp_path, PYTHONPATH=str(STATE)) as shell:
+        run = shell.start(f"{PREFIX} torchrun --standalone train.py")
+        shell.wait_protected()
+        run.send_signal(signal.SIGINT)
+        assert run.wait(WAIT_S) == 1
+        assert (tmp_path / "interrupted").exists()
 
 
 def test_workers_keep_the_rendezvous_id_of_their_command(tmp_path):

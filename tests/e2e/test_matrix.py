@@ -12,11 +12,19 @@ TESTS = (
     "contract/quorum/test_lanes.py::test_only_the_destination_gets_the_result_of_a_gather_into_one_tensor",
     "contract/test_resizing.py::test_fsdp2_from_4_ranks_to_3_and_back_with_failures_between",
     "contract/test_export_groups.py",
+    "unit/adapters/test_variables.py",
+    "unit/adapters/test_frames.py",
     "contract/test_exits.py",
     "contract/test_jumps.py",
     *(
         f"corpus/test_all.py::test_a_row_is_as_good_as_expected[{row}]"
-        for row in ("small/cycle x2", "small/averages x2", "effects/bucket buffer")
+        for row in (
+            "small/cycle x2",
+            "small/averages x2",
+            "effects/bucket buffer",
+            "forms/entry_points thread x2",
+            "forms/late_objects hooks epochs",
+        )
     ),
     "e2e/test_signals.py::test_a_handler_that_ends_the_loop_is_no_success[all]",
     "e2e/test_state.py::test_a_worker_then_a_node_killed_at_random[0]",

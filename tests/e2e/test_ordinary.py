@@ -106,7 +106,7 @@ def test_another_import_hook_works_beside_ours(tmp_path, words):
 def test_a_recovery_and_the_next_job_continue_the_run_in_the_tracker(tmp_path, tracker, mode):
     env = OFFLINE | {f"WANDB_{name}_DIR": str(tmp_path) for name in ("CACHE", "CONFIG", "DATA")}
     with job(
-        tmp_path, "first", tracker, mode=mode, python=TRACKERS, env=env | {"STEP_S": "0.5", "CRAWL_AT": "4"}
+        tmp_path, "first", tracker, "longer", mode=mode, python=TRACKERS, env=env | {"STEP_S": "0.5", "CRAWL_AT": "4"}
     ) as run:
         run.cluster.form("a", "b")
         run.wait_step(5)
@@ -116,7 +116,7 @@ def test_a_recovery_and_the_next_job_continue_the_run_in_the_tracker(tmp_path, t
         for node in run.cluster.nodes.values():
             os.kill(node.process.pid, signal.SIGTERM)
         assert codes(run) == [1, 1], run.logs()
-    with job(tmp_path, "next", tracker, mode=mode, python=TRACKERS, env=env) as later:
+    with job(tmp_path, "next", tracker, "longer", mode=mode, python=TRACKERS, env=env) as later:
         assert codes(later) == [0, 0] and later.printed(), later.logs()
     found = subprocess.check_output([TRACKERS, PROGRAMS / "tracked.py", tmp_path], env=os.environ | env, timeout=120)
     assert json.loads(found) == [sorted({*run.printed(), *later.printed()})]

@@ -27,6 +27,9 @@ from torch.utils.data import DataLoader, DistributedSampler
 sys.path.insert(0, str(Path(__file__).parents[1] / "e2e" / "programs" / "state"))
 from common import CLASSES, FEATURES, Rows, bits, finish, pace
 
+if "ALSO_IMPORTS" in os.environ:
+    __import__(os.environ["ALSO_IMPORTS"])
+
 
 def is_planted(name):
     return Path(os.environ["FINAL_DIR"], name).exists()

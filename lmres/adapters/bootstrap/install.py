@@ -16,6 +16,7 @@ from lmres.adapters.interpose import compiler, patches
 from lmres.adapters.runtime import (
     build_locks,
     compiled,
+    file_store,
     gloo_threads,
     group_store,
     master_port,
@@ -31,6 +32,7 @@ from lmres.link.environment import ALONE_VARIABLE
 from lmres.link.files import MADE
 from lmres.link.messages import AbortBuffer, LogLine, ModelBuilt, WatchStatus
 from lmres.link.settings import ResumeSettings
+from lmres.system import python_support
 from lmres.system.log_output import say, speak_through
 from lmres.system.torch_names import lack_of_torch
 
@@ -61,10 +63,15 @@ def install(session: WorkerSession, state: str | None, watch: str | None, replic
         for call in after_steps:
             call()
 
+    is_first_start = session.environment.get("LMRES_GENERATION", "1") == "1"
+    if is_first_start and session.environment.get("LOCAL_RANK", "0") == "0" and (problem := python_support.problem()):
+        say(f"lmres: {problem}")
     compiler.hide_package()
     gloo_threads.install()
     group_store.install(session.environment)
     master_port.install(session.environment)
+    if replica is None:  # each replica counts its own generations
+        file_store.install(session.environment)
     build_locks.install()
     if threading.current_thread() is threading.main_thread():  # only that may set handlers
         session.hold_signals_with(signals.Signals(session))

@@ -48,7 +48,9 @@ class Ddp(Framework):
         if module._join_config.enable:
             return "with DDP's join(), its ranks may make different numbers of steps"
         for _, state in module._comm_hooks:
-            is_averaging = state is None or isinstance(state, dist.ProcessGroup) or type(state).__name__ == "PowerSGDState"
+            is_averaging = (
+                state is None or isinstance(state, dist.ProcessGroup) or type(state).__name__ == "PowerSGDState"
+            )
             if not is_averaging:
                 return f"its DDP communication hook has a state ({type(state).__name__}), and may not average all ranks"
         trained = sum(parameter.requires_grad for parameter in module._module_parameters)

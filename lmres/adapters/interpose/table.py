@@ -91,6 +91,12 @@ MASTER_PORT = Patch(
     purpose="redirect a store that the program opens on that port to rank 0",
     reason="the store of lmres has the port, and rank 0 may move to another host",
 )
+FILE_STORE = Patch(
+    "torch.distributed.rendezvous.FileStore",
+    when="in a restarted worker",
+    purpose="give each generation its own file for `init_method=file://`",
+    reason="the file of stopped workers keeps their addresses",
+)
 SETUP_READS = Patch(
     "builtins.open io.open",
     when=SET_UP,

@@ -201,7 +201,9 @@ class Tracing:
         is_wanted = self.only_names is None or frame.f_code.co_name in self.only_names
         if not is_wanted and self._guest is None and not self._may_have_lost_frames:
             return None
-        if not self.is_on or get_ident() != self._thread:  # the program has saved this function, or the tracing has moved
+        if (
+            not self.is_on or get_ident() != self._thread
+        ):  # the program has saved this function, or the tracing has moved
             settrace(self._guest)
             return None if self._guest is None else self._guest(frame, event, argument)
         if frame.f_globals is _GLOBALS:  # a debugger must not stop in the function that has just attached it

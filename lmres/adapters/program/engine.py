@@ -33,8 +33,9 @@ from lmres.adapters.program.boundaries import CROSSED, STEPLESS, STEPLESS_BACKWA
 from lmres.adapters.program.loop_end import Exit
 from lmres.adapters.program.registry import ProgramObjects, Roots, WeakRegistry
 from lmres.adapters.program.route import LoopWatch
+from lmres.adapters.program.setup_loops import would_handle_errors
 from lmres.adapters.program.skips import SkippedSteps
-from lmres.adapters.runtime import graphs
+from lmres.adapters.runtime import graphs, peer_errors
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.runtime.profiling import profiled
 from lmres.adapters.runtime.steps import Rounds
@@ -438,6 +439,9 @@ class ProgramEngine(ReleasedEngine):
         if self.phase != "seek":
             loops.check_setup_loops(frame, is_at_step=True)
         is_in_loop = loops.at_step(frame, self.is_protected and self.resumer is None)
+        is_first = self.steps == self.started_at and self.is_protected and not self.is_followed
+        if is_first and would_handle_errors(frame):
+            peer_errors.delay_next()
         if not self.resume_step and loops.end.is_watching:
             self.learned.setdefault(ROUND_BEGAN, self.steps)
         if (loops.is_driven_from_outside or not loops.has_begun) and self.steps and not training_thread.is_main():

@@ -365,5 +365,12 @@ def _scaled_step(engine: ProgramEngine, original: Callable[..., object]) -> Call
 
 
 # These call no code of the program, so the compiler need not look at the functions of torch that they call.
-for _ours in (ForwardPatch._is_outermost, ForwardPatch._enter, ForwardPatch._leave, ForwardPatch.begin, ForwardPatch.end, ProgramEngine.backward):
+for _ours in (
+    ForwardPatch._is_outermost,
+    ForwardPatch._enter,
+    ForwardPatch._leave,
+    ForwardPatch.begin,
+    ForwardPatch.end,
+    ProgramEngine.backward,
+):
     patches.untraced(_ours.__code__, all_below=True)

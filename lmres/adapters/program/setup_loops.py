@@ -2,8 +2,9 @@
 
 A command-line library or a retry loop calls ``main`` from a loop, and usually calls it once. Everything that ``main``
 does before its own loop is setup, and must run as in a first start. So a loop is a *setup loop* if the call that it is
-making has built the optimizers, or if only an exception could make it repeat. A setup loop is not on the call path of a
-snapshot. It becomes a training loop when it is seen to repeat, as the loop over the folds of a cross-validation does.
+making has built the optimizers, if only an exception could make it repeat, or if a library that does not use torch runs
+it around the program's loop. A resume does not seek in a setup loop. It becomes a training loop when it is seen to
+repeat, as the loop over the folds of a cross-validation does.
 
 A sweep that takes its trials from a database is a training loop from the start. If its first iteration were rerun as
 setup, it would begin another trial.
@@ -89,10 +90,11 @@ class SetupLoops:
         self._may_follow_sweep = True
         for depth in looping:
             each = running[depth]
-            is_retry = depth != looping[-1] and not flow_of(each.f_code).repeats_without_exception(each.f_lasti)
-            if depth >= self.max_depth or not (depth < built_depth or is_retry):
+            is_launcher = _is_of_tool(each) and scopes.is_program(running[looping[-1]].f_code.co_filename)
+            is_outer_call = depth != looping[-1] and (_is_retry(each) or is_launcher)
+            if depth >= self.max_depth or not (depth < built_depth or is_outer_call):
                 break
-            if not is_retry and _uses_database(each):
+            if not _is_retry(each) and _uses_database(each):
                 self._may_follow_sweep = False
                 ranks.announce_sweep()
                 break
@@ -160,6 +162,12 @@ class SetupLoops:
         return self.calls[: kept[-1].depth + 1] if kept else ()
 
 
+def would_handle_errors(frame: FrameType) -> bool:
+    """Return whether a retry loop or a sweep stands above the innermost loop. Both act on a failed training."""
+    looping = [each for each in stack(frame) if _runs_loop(each)]
+    return any(_is_retry(each) or _uses_database(each) for each in looping[:-1])
+
+
 def _runs_loop(frame: FrameType) -> bool:
     return bool(function_of(frame).running(frame))
 
@@ -178,17 +186,26 @@ def _uses_database(frame: FrameType) -> bool:
     names = {node.id for node in ast.walk(loop.statement.node) if isinstance(node, ast.Name)}
     variables = frame.f_globals | scope_of(frame).variables()
     modules = (str(type(variables.get(name)).__module__) for name in names)
-    return any(_is_database_package(module.partition(".")[0]) for module in modules)
+    packages = {module.partition(".")[0] for module in modules}
+    return any(package in _DATABASES or _imports_any(package, _DATABASES) for package in packages)
+
+
+def _is_retry(frame: FrameType) -> bool:
+    return not flow_of(frame.f_code).repeats_without_exception(frame.f_lasti)
+
+
+def _is_of_tool(frame: FrameType) -> bool:
+    """Return whether the frame belongs to an installed library that has nothing to do with torch."""
+    package = scopes.module_of(frame).partition(".")[0]
+    return not scopes.is_program(frame.f_code.co_filename) and not _imports_any(package, frozenset({"torch"}))
 
 
 @functools.cache
-def _is_database_package(package: str) -> bool:
-    if package in _DATABASES:
-        return True
+def _imports_any(package: str, imported: frozenset[str]) -> bool:
     if package in sys.stdlib_module_names or package == "torch":
         return False
     for name, module in list(sys.modules.items()):
         is_of_package = name.partition(".")[0] == package and type(module) is ModuleType
-        if is_of_package and not _DATABASES.isdisjoint(vars(module)):
+        if is_of_package and not imported.isdisjoint(vars(module)):
             return True
     return False

@@ -139,7 +139,9 @@ class Structure:
         lacking = [
             each
             for each in changes
-            if each.name != LATE_OBJECT and each.result not in present and (not has_new_settings or (each.name, each.first) in present)
+            if each.name != LATE_OBJECT
+            and each.result not in present
+            and (not has_new_settings or (each.name, each.first) in present)
         ]
         found = [f"{each.name} was {each.now}, is {texts.get(each.name, 'absent')}" for each in lacking]
         more = [each for each in here if each.first not in ("", each.now) and each.result not in wanted]
@@ -158,7 +160,12 @@ def lacks_objects(changes: Sequence[StructureChange], captured: nodes.Graph, pre
 
 def _describe(part: torch.nn.Module | torch.optim.Optimizer) -> str:
     own = vars(part)
-    found = [f"{kind} {each}" for name, kind in late_hooks.OF_MODULES_AND_OPTIMIZERS.items() if own.get(name) for each in _names(own[name])]
+    found = [
+        f"{kind} {each}"
+        for name, kind in late_hooks.OF_MODULES_AND_OPTIMIZERS.items()
+        if own.get(name)
+        for each in _names(own[name])
+    ]
     if isinstance(part, torch.nn.Module):
         tensors = [each for each in part._parameters.values() if each is not None]
         hooks = (getattr(each, name, None) for each in tensors for name in late_hooks.OF_TENSORS)

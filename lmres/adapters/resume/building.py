@@ -43,7 +43,7 @@ from lmres.adapters.resume.seeker import Seeker, is_loop
 from lmres.adapters.snapshots.captured import Captured
 from lmres.adapters.variables import frames, nodes
 from lmres.adapters.variables.baseline import leaves
-from lmres.adapters.variables.bytecode import flow_of
+from lmres.adapters.variables.bytecode import ITERATOR_SLOTS, begins_delegation, flow_of
 from lmres.adapters.variables.nodes import BESIDE, Graph, Kind
 from lmres.adapters.variables.scopes import scopes, stack
 from lmres.adapters.variables.walk import Walk
@@ -369,7 +369,7 @@ class RoundRunner:
         if type(result) is GeneratorType:
             flow = flow_of(sys._getframe(1).f_code)
             following = flow.instructions[flow.index(sys._getframe(1).f_lasti) + 1 :][:2]
-            if any(each.opname == "GET_YIELD_FROM_ITER" for each in following):
+            if any(map(begins_delegation, following)):
                 return self._delegating(code, result)
         return result
 
@@ -432,7 +432,8 @@ def _is_between_statements(frame: FrameType) -> bool:
     3.10 jumps with a wrong stack, and 3.12 to the end of the loop."""
     flow, blocks = flow_of(frame.f_code), _open_blocks(frame)
     depth = flow.depths[flow.index(frame.f_lasti)]
-    kept = len(flow.iterators(frame.f_lasti)) + len(blocks) * (2 if sys.version_info >= (3, 14) else 1)
+    kept = len(flow.iterators(frame.f_lasti)) * ITERATOR_SLOTS
+    kept += len(blocks) * (2 if sys.version_info >= (3, 14) else 1)
     is_leaving_block = any(slot >= flow.depths[flow.lines.index(frame.f_lineno)] for slot in blocks)
     return depth <= kept and not is_leaving_block
 

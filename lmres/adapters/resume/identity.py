@@ -23,6 +23,7 @@ import math
 import os
 import re
 from collections.abc import Collection, Sequence
+from pathlib import Path
 
 from lmres.adapters.program import tuning
 from lmres.adapters.program.inputs import ARGUMENT, digests_of_files
@@ -140,18 +141,27 @@ class IdentityCheck:
         return bool(newer) or self._inputs.has_unnamed_load
 
     def _is_used(self, name: str) -> bool:
-        """Return whether a changed variable has led to another value or file. A new timestamp in a name does not."""
+        """Return whether a changed variable has led to another value or file. A timestamp counts only in an input's path."""
         value = self._values.get(name, "")
+        earlier_files = {} if self._first is None else self._first.files
+        new_files = [path for path in self._now.files if path not in earlier_files and value in path]
         if _TIMESTAMP.search(value) and not value.isdecimal():
-            return False
+            return any(map(self._is_input, new_files))
         if not self._is_built:
             return True
         if not value or self._first is None:
             return False
         if any(_is_value(each.now, value) and not _is_value(each.then, value) for each in self._variables):
             return True
-        new_files = self._now.files.keys() - self._first.files.keys()
-        return len(value) >= places.MIN_NAME and any(value in path for path in new_files)
+        return len(value) >= places.MIN_NAME and bool(new_files)
+
+    def _is_input(self, path: str) -> bool:
+        """Return whether a file is older than this job, and is not the output of an earlier one's loop."""
+        try:
+            is_older = Path(path).stat().st_mtime < self._attempt.settings.job_began_s
+        except OSError:
+            return False
+        return is_older and not places.is_of_loop(self._attempt.engine, path)
 
 
 def _described(name: str) -> str:

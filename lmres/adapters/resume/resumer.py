@@ -161,7 +161,9 @@ class Resumer:
             _recall(attempt)
         self._hide_checkpoints()
         if not attempt.is_shared:
-            stateful_files.set_aside_before_setup(captured.notes.set_up.files, functools.partial(places.is_of_loop, engine))
+            stateful_files.set_aside_before_setup(
+                captured.notes.set_up.files, functools.partial(places.is_of_loop, engine)
+            )
         # A snapshot from the end of the loop always needs its route, since no forward may follow.
         is_sought = (self._moves and not settings.direct and captured.route.running) or captured.route.exit
         route, is_loose = captured.route if is_sought else Route((), ()), settings.failures > 0
@@ -260,7 +262,11 @@ class Resumer:
         """Return the error for a program that has left its loop, or has ended. If the new settings of a new job may be
         the cause, the snapshot does not fit the program, and no further attempt would help."""
         has_new_settings = isinstance(self._state, _Seeking) and self._state.arrival.writer.has_new_settings
-        kind = StateMismatch if self._settings.is_new_job and has_new_settings and not self._has_own_fallback else ResumeError
+        kind = (
+            StateMismatch
+            if self._settings.is_new_job and has_new_settings and not self._has_own_fallback
+            else ResumeError
+        )
         return kind(self._not_arrived(what))
 
     def stop(self, *, keeps_files: bool = False) -> None:

@@ -314,7 +314,11 @@ class Sandbox:
         def redirecting(original: Callable[..., object]) -> Callable[..., object]:
             def write(*args: Any, **kwargs: object) -> object:
                 if self.is_in_set_up and len(args) > position and self._is_kept(args[position]):
-                    args = (*args[:position], self._scratch.path_for(os.fsdecode(args[position])), *args[position + 1 :])
+                    args = (
+                        *args[:position],
+                        self._scratch.path_for(os.fsdecode(args[position])),
+                        *args[position + 1 :],
+                    )
                 return original(*args, **kwargs)
 
             return write

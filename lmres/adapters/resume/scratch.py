@@ -98,7 +98,12 @@ class ScratchFiles:
         if stateful_files.has_stateful_format(path):
             return False
         is_text = any(isinstance(file, io.TextIOBase) and file.fileno() == number for file in self._open_files())
-        if is_text or _flags(number) != os.O_WRONLY or self.positioned is None or os.path.realpath(path) in self.positioned:
+        if (
+            is_text
+            or _flags(number) != os.O_WRONLY
+            or self.positioned is None
+            or os.path.realpath(path) in self.positioned
+        ):
             return True
         return not stateful_files.is_binary(path)
 

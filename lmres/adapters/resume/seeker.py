@@ -151,7 +151,9 @@ class Seeker:
         def on_call(frame: FrameType, event: str, argument: object) -> TraceFunction | None:
             if not self._is_on or self._has_begun:
                 sys.settrace(theirs)
-            elif frame.f_code.co_name in self._names and (module_of(frame), frame.f_code.co_name) in self._loop_functions:
+            elif (
+                frame.f_code.co_name in self._names and (module_of(frame), frame.f_code.co_name) in self._loop_functions
+            ):
                 sys.settrace(theirs)
                 training_thread.claim()
                 self._tracing.start(self._choose, self._on_call)

@@ -134,7 +134,12 @@ def _has_captured_weights(model: torch.nn.Module, captured: Captured) -> bool:
     trained = {name: local(each.detach()) for name, each in model.named_parameters() if each.requires_grad}
     for name, weights in trained.items():
         stored = captured.loaded.tensors.get(items.get(name, ""))
-        if stored is None or type(weights) is not torch.Tensor or weights.is_meta or not torch.equal(stored, weights.cpu()):
+        if (
+            stored is None
+            or type(weights) is not torch.Tensor
+            or weights.is_meta
+            or not torch.equal(stored, weights.cpu())
+        ):
             return False
     return bool(trained)
 

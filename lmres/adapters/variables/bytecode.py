@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import dis
 import functools
+import sys
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Mapping
 from inspect import CO_OPTIMIZED
@@ -12,6 +13,8 @@ from types import CodeType
 
 from lmres.adapters.spi.outside import inner_code
 
+ITERATOR_SLOTS = 2 if sys.version_info >= (3, 15) else 1
+"""Since Python 3.15 a loop keeps an iterator and a null pointer on the stack, or a sequence and an index."""
 _JUMPS = frozenset(dis.hasjrel + dis.hasjabs)
 _GOTOS = ("JUMP_FORWARD", "JUMP_ABSOLUTE", "JUMP_BACKWARD", "JUMP_BACKWARD_NO_INTERRUPT")
 _ENDS = ("RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE", *_GOTOS)
@@ -57,7 +60,9 @@ class Flow:
             if at in self.depths:
                 continue
             each, slots = self.instructions[at], tuple(slot for slot in slots if slot < depth)
-            if each.opname in ("FOR_ITER", "GET_YIELD_FROM_ITER"):
+            if each.opname == "FOR_ITER":
+                slots = (*slots, depth - ITERATOR_SLOTS)
+            elif begins_delegation(each):
                 slots = (*slots, depth - 1)
             self.depths[at], self._iterators[at] = depth, slots
             after = [(self.index(each.argval), depth + _effect(each, jump=True))] if each.opcode in _JUMPS else []
@@ -95,7 +100,7 @@ class Flow:
         at = self.index(offset)
         while self.instructions[at].opname == "EXTENDED_ARG":
             at += 1
-        return self.depths[at] - 1 if self.instructions[at].opname == "FOR_ITER" else None
+        return self.depths[at] - ITERATOR_SLOTS if self.instructions[at].opname == "FOR_ITER" else None
 
     def yield_number(self, offset: int) -> int:
         """Return at which ``yield`` of the code a suspended generator waits, from 1. An edit may keep that number."""
@@ -112,10 +117,10 @@ class Flow:
         return sum(1 for mine, theirs in zip(here, there, strict=False) if mine == theirs)
 
     def _loops(self, offset: int) -> list[int]:
-        begins = [at for at in range(self.index(offset) + 1) if self.instructions[at].opname.endswith("_ITER")]
-        by_slot = {
-            self.depths[at] - 1: at for at in begins if self._iterators.get(at, ())[-1:] == (self.depths[at] - 1,)
-        }
+        by_slot = {}
+        for at, each in enumerate(self.instructions[: self.index(offset) + 1]):
+            if at in self._iterators and (each.opname == "FOR_ITER" or begins_delegation(each)):
+                by_slot[self._iterators[at][-1]] = at
         return [by_slot.get(slot, -1) for slot in self.iterators(offset)]
 
     def is_in_loop(self, offset: int) -> bool:
@@ -168,6 +173,11 @@ class Flow:
         if self.code.co_flags & CO_OPTIMIZED:
             return frozenset(self.code.co_cellvars)
         return frozenset(name for inner in inner_code(self.code) for name in inner.co_names)
+
+
+def begins_delegation(instruction: dis.Instruction) -> bool:
+    """Return whether the instruction gets the iterator of a ``yield from``."""
+    return instruction.opname == "GET_YIELD_FROM_ITER" or (instruction.opname == "GET_ITER" and bool(instruction.arg))
 
 
 def _effect(instruction: dis.Instruction, *, jump: bool) -> int:

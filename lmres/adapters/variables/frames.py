@@ -19,8 +19,9 @@ from collections.abc import Container, Iterator, Mapping
 from types import CellType, CodeType, FrameType
 from typing import Any, BinaryIO, cast
 
-from lmres.adapters.variables.bytecode import flow_of
+from lmres.adapters.variables.bytecode import ITERATOR_SLOTS, flow_of
 from lmres.errors import CaptureError
+from lmres.system import python_support
 
 MISSING: Any = type("Missing", (), {"__repr__": lambda _: "(absent)"})()
 """Stands for a value that is not there."""
@@ -28,6 +29,8 @@ _WORD = ctypes.sizeof(ctypes.c_void_p)
 _VERSION = sys.version_info[:2]
 _BORROWED = int(_VERSION >= (3, 14))
 """The bit that marks a pointer which owns no reference."""
+_INTEGER = 0b11
+"""Since Python 3.14, the lowest bits of a slot that holds a plain integer and no pointer."""
 _FRAME_FIELDS_END = object.__basicsize__ + 7 * _WORD
 """Since Python 3.14, the tuple of overwritten variables is the last of a frame object's own fields."""
 _shown: dict[int, tuple[int, Mapping[int, object]]] = {}
@@ -117,18 +120,19 @@ def on_stack(frame: FrameType, slot: int) -> Any:
     """Return the value in a slot that is in use."""
     if is_shown(frame) and slot in _shown[id(frame)][1]:
         return _shown[id(frame)][1][slot]
-    return read_pointer(_first_slot(frame) + (len(_names(frame.f_code)) + slot) * _WORD)
+    return read_pointer(_slot_address(frame, slot))
 
 
 def put_on_stack(frame: FrameType, slot: int, value: object) -> None:
     """Replace the value in a slot that is in use, and that no running instruction has taken."""
-    write_pointer(_first_slot(frame) + (len(_names(frame.f_code)) + slot) * _WORD, value)
+    write_pointer(_slot_address(frame, slot), value)
 
 
 def put_on_top(frame: FrameType, value: object) -> None:
-    """Replace the value on top of the stack, before the frame's present instruction has begun."""
+    """Replace the operand of the frame's present instruction, before that has begun."""
     flow = flow_of(frame.f_code)
-    put_on_stack(frame, flow.depths[flow.index(frame.f_lasti)] - 1, value)
+    slot = flow.asked_iterator(frame.f_lasti)
+    put_on_stack(frame, flow.depths[flow.index(frame.f_lasti)] - 1 if slot is None else slot, value)
 
 
 def callee_slot(frame: FrameType) -> int | None:
@@ -137,6 +141,23 @@ def callee_slot(frame: FrameType) -> int | None:
     if slot is not None and on_stack(frame, slot) is MISSING:  # the place for a method is empty
         return slot + 1
     return slot
+
+
+def _slot_address(frame: FrameType, slot: int) -> int:
+    """Return the address of a slot. A loop that keeps a sequence and an index there gets an equal iterator first."""
+    address = _first_slot(frame) + (len(_names(frame.f_code)) + slot) * _WORD
+    if ITERATOR_SLOTS == 1:
+        return address
+    flow = flow_of(frame.f_code)
+    is_of_loop = slot in flow.iterators(frame.f_lasti) or slot == flow.asked_iterator(frame.f_lasti)
+    has_index = is_of_loop and slot + 1 < flow.depths[flow.index(frame.f_lasti)]
+    if has_index and _word(address + _WORD) & _INTEGER == _INTEGER:
+        index = read_pointer(address + _WORD)
+        iterator: Any = iter(read_pointer(address) if index >= 0 else ())
+        iterator.__setstate__(index)
+        write_pointer(address, iterator)
+        ctypes.c_size_t.from_address(address + _WORD).value = _BORROWED  # the null pointer of the value stack
+    return address
 
 
 def _names(code: CodeType) -> tuple[str, ...]:
@@ -150,7 +171,10 @@ def _word(address: int) -> int:
 
 def read_pointer(address: int) -> Any:
     """Return the object whose pointer lies at this address, ``MISSING`` for a null pointer."""
-    pointer = ctypes.c_size_t(_word(address) & ~_BORROWED)
+    word = _word(address)
+    if word & _INTEGER == _INTEGER:
+        return ctypes.c_ssize_t(word).value >> _INTEGER.bit_length()
+    pointer = ctypes.c_size_t(word & ~_BORROWED)
     return ctypes.py_object.from_buffer(pointer).value if pointer.value else MISSING
 
 
@@ -186,7 +210,7 @@ def has_known_layout() -> bool:
 @functools.cache
 def _header_bytes() -> int | None:
     """Return where the slots begin in a frame's record."""
-    if sys.implementation.name != "cpython" or _VERSION > (3, 14):
+    if python_support.problem():
         return None
 
     def probe(variable: Iterator[None]) -> Any:

@@ -129,4 +129,6 @@ def _has_known_layout() -> bool:
         itertools.starmap(max, sources): [id(max), id(sources)],
         itertools.filterfalse(abs, source): [id(abs), id(source)],
     }
-    return all([_number(probe, name).value for name in _FIELDS[type(probe)]] == words for probe, words in expected.items())
+    return all(
+        [_number(probe, name).value for name in _FIELDS[type(probe)]] == words for probe, words in expected.items()
+    )

@@ -19,7 +19,16 @@ from lmres.adapters.variables.scopes import is_own_module, stack
 from lmres.system.classes import subclasses
 
 _OF_PYTHON = frozenset({"builtins", "collections", "types", "argparse", "dataclasses"})
-_OF_TORCH = ("torch.nn", "torch.optim", "torch.utils.data", "torch.amp", "torch.ao", "torch.distributions", "torch.distributed.algorithms.ddp_comm_hooks", "torch.distributed.algorithms.model_averaging")
+_OF_TORCH = (
+    "torch.nn",
+    "torch.optim",
+    "torch.utils.data",
+    "torch.amp",
+    "torch.ao",
+    "torch.distributions",
+    "torch.distributed.algorithms.ddp_comm_hooks",
+    "torch.distributed.algorithms.model_averaging",
+)
 _NOT_OF_TORCH = ("torch.nn.parallel", "torch.utils.data._utils", "torch.utils.data.datapipes")
 REPORTERS = frozenset(
     {

@@ -22,6 +22,7 @@ from typing import TypeVar
 
 import torch
 
+from lmres.adapters.runtime import peer_errors
 from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.watch.device_pace import DevicePacer
 from lmres.adapters.watch.groups import WatchedGroup
@@ -118,6 +119,9 @@ class WorkerWatch:
         try:
             self._enter(code)
             return function(*args, **kwargs)
+        except RuntimeError as error:
+            peer_errors.before_raise(error)
+            raise
         finally:
             try:
                 self._leave(depth, backward_ns)

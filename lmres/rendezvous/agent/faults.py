@@ -188,8 +188,20 @@ class NodeFaults:
         info = ExceptionInfo(type_name=type_name, message=text, last_lines=lines)
         self._add_fault(worker, finding, 1, crash.monotonic_ms, info)
 
+    def has_skipped_training(self, worker: WorkerProcess) -> bool:
+        """Return whether a worker that this job has restarted has not reached the loop that it was to continue."""
+        was_to_continue = self._restored is not None and worker.place.generation > 1 and not self._context.is_replica
+        return was_to_continue and not (worker.reported.seeks or worker.reported.stepped)
+
     def exited(self, worker: WorkerProcess, status: int, at_ms: int) -> None:
         """Report the exit of a worker, unless it is a success or its fault is known already."""
+        if status == 0 and not (worker.reported.failed or worker.reported.signal) and self.has_skipped_training(worker):
+            text = "the restarted program has exited with 0 before its training loop, perhaps because its outputs exist"
+            finding = classify_exception(type_name="SystemExit", message=text)
+            self._add_fault(
+                worker, finding, 1, at_ms, ExceptionInfo(type_name="SystemExit", message=text, last_lines=())
+            )
+            return
         if worker.reported.failed or (status == 0 and not worker.reported.signal):
             return
         info, message, failed = None, "", worker.failed_process()

@@ -196,6 +196,8 @@ class AgentNode:
 
     def leave_on_signal(self, name: str) -> bool:
         """Return True if this agent saves its state first and then ends by itself. Safe in a signal handler."""
+        if self._life.state is not AgentState.CONNECTING:
+            self._loop.workers.pass_on_signal(name)
         return self._life.hear_signal(name)
 
     def close(self, torch_state: str) -> None:

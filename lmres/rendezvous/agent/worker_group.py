@@ -14,6 +14,7 @@ If the thread that decides dies, the workers are stopped and the agent ends.
 import functools
 import logging
 import math
+import signal
 import threading
 import time
 from collections.abc import Callable, Mapping
@@ -131,6 +132,7 @@ class WorkerGroup:
         self._own_checkpoints = OwnCheckpointWatch(context)
         self._device_memory = DeviceMemory()
         self._delivered = 0
+        self._stop_signal = signal.SIGTERM
         self._last_saves_end_s = math.inf
         """When the wait for checkpoints of the program ends in any generation, if this agent must end soon."""
 
@@ -261,6 +263,11 @@ class WorkerGroup:
 
     # -- stopping -----------------------------------------------------------------------------------------------------
 
+    def pass_on_signal(self, name: str) -> None:
+        """Stop the workers with this signal of the agent when their time comes, if torchrun would pass it on."""
+        if name in ("SIGINT", "SIGHUP", "SIGQUIT"):
+            self._stop_signal = signal.Signals[name]
+
     def stop(self, *, generation: int | None = None, at_once: bool = False) -> None:
         """Start to stop the workers, in a separate thread. ``alive`` is False when they are gone.
 
@@ -308,6 +315,10 @@ class WorkerGroup:
         def is_printing(worker: WorkerProcess) -> bool:
             return worker.reported.failed and not worker.reported.holding and worker.exit_status() is None
 
+        config = self._context.agent.view.config
+        if self.succeeded == self.generation and config is not None and config.is_of_prefix:
+            # As under the plain command, an upload or an evaluation may go on in the background.
+            return StopReport(stopped=tuple(worker.pid for worker in workers), killed=(), unkillable=())
         let_saves_end()
         printed_by_s = time.monotonic() + TRACEBACK_S
         while not at_once and any(map(is_printing, workers)) and time.monotonic() < printed_by_s:
@@ -315,9 +326,16 @@ class WorkerGroup:
         for worker in workers:
             worker.release()
         grace_s = 0.0 if at_once else self._grace_s
-        report = stop_workers(workers, grace_s, spare=self._context.guardian.pid or 0, on_late=let_saves_end)
+        report = stop_workers(
+            workers, grace_s, spare=self._context.guardian.pid or 0, on_late=let_saves_end, number=self._stop_signal
+        )
         if report.killed and not at_once:
-            log.warning("workers did not end within %.1f s after SIGTERM and were killed: %s", grace_s, report.killed)
+            log.warning(
+                "workers did not end within %.1f s after %s and were killed: %s",
+                grace_s,
+                self._stop_signal.name,
+                report.killed,
+            )
         if report.unkillable:
             text = "workers are still running after SIGKILL: %s; waiting for up to %.0f s"
             log.error(text, report.unkillable, UNKILLABLE_S)
@@ -449,6 +467,7 @@ class WorkerGroup:
         ended_well = [
             w for w in self.current if w.reported.has_exited and w.exit_status() == 0 and not w.reported.signal
         ]
+        ended_well = [w for w in ended_well if not self.faults.has_skipped_training(w)]
         if len(ended_well) == now.expected and self._should_run(worker):
             self.succeeded = now.number
         self._context.poke()

@@ -191,6 +191,11 @@ class RunConfig:
     restarts_without_state: int | None = None
 
     @property
+    def is_of_prefix(self) -> bool:
+        """Whether ``lmres run`` has started the run. It always limits the restarts without a state."""
+        return self.restarts_without_state is not None
+
+    @property
     def is_large(self) -> bool:
         """Whether the run takes so many agents that they must spare the store and the file system."""
         return self.max_nodes > FEW_AGENTS

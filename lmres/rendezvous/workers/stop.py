@@ -28,7 +28,7 @@ import logging
 import os
 import signal
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from lmres.link.files import checksum, written_files
@@ -57,18 +57,24 @@ class StopReport:
 
 
 def stop_workers(
-    workers: Sequence[WorkerProcess], grace_s: float, *, spare: int = 0, on_late: Callable[[], None] = lambda: None
+    workers: Sequence[WorkerProcess],
+    grace_s: float,
+    *,
+    spare: int = 0,
+    on_late: Callable[[], None] = lambda: None,
+    number: int = signal.SIGTERM,
 ) -> StopReport:
     """Stop all workers together, within ``grace_s`` + 5 s.
 
     ``spare``: a process that is left alone with its session and descendants, even if it has the workers' token.
     ``on_late`` is called if a worker has outlasted a grace period, and may give it more time.
+    ``number``: the signal in place of SIGTERM for the workers' process groups and the processes that train.
     """
     agent, roots = read_process(os.getpid()), {worker.pid: worker.started_ticks for worker in workers}
     family = Family(roots, {worker.token for worker in workers}, agent.started if agent is not None else 0, spare=spare)
     members = family.members()
     wrapped = [w.attached.pid for w in workers if w.attached is not None and not w.attached.has_ended]
-    _terminate(workers, members, {reader for pid in wrapped for reader in output_readers(pid, members)})
+    _terminate(workers, members, {reader for pid in wrapped for reader in output_readers(pid, members)}, number)
     for worker in workers:
         worker.progress.pause(0)  # a program may react to SIGTERM at its next step, for example to save a checkpoint
     wait_gone(members, grace_s)
@@ -88,7 +94,8 @@ def stop_workers(
     )
 
 
-def _terminate(workers: Iterable[WorkerProcess], members: Sequence[Process], readers: set[int]) -> None:
+def _terminate(workers: Sequence[WorkerProcess], members: Sequence[Process], readers: set[int], number: int) -> None:
+    training = {worker.training_pid for worker in workers}
     groups = set()
     with_reader = {process.group for process in members if process.pid in readers}
     for worker in workers:
@@ -97,11 +104,11 @@ def _terminate(workers: Iterable[WorkerProcess], members: Sequence[Process], rea
         leader = read_process(worker.pid)  # a zombie keeps its group's number until it is reaped
         if leader is not None and leader.started == worker.started_ticks and leader.group == worker.pid:
             with contextlib.suppress(OSError):
-                os.killpg(worker.pid, signal.SIGTERM)
+                os.killpg(worker.pid, number)
                 groups.add(worker.pid)
     for process in sorted(members, key=lambda member: member.started):  # else a shell would start its next command
         if process.group not in groups and process.pid not in readers:
-            send_signal(process, signal.SIGTERM)
+            send_signal(process, number if process.pid in training else signal.SIGTERM)
     for process in members:
         now = read_process(process.pid)
         if now is not None and now.state == "T":

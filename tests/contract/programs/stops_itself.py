@@ -94,6 +94,36 @@ def nested():
             break
 
 
+def both_loops():
+    out_of_time = False
+    for epoch in range(made // 7, 3):
+        if out_of_time:
+            break
+        for _ in range(made, min(STEPS, 7 * epoch + 7)):
+            train()
+            flag = torch.tensor([float(is_late())])
+            dist.all_reduce(flag, dist.ReduceOp.MAX)
+            if flag.item():
+                out_of_time = True
+                save()
+                break
+
+
+def flag_of_both_loops():
+    out_of_time = False
+    for epoch in range(made // 7, 3):
+        if out_of_time:
+            break
+        for _ in range(made, min(STEPS, 7 * epoch + 7)):
+            train()
+            flag = torch.tensor([float(is_late())])
+            dist.all_reduce(flag, dist.ReduceOp.MAX)
+            out_of_time = bool(flag.item())
+            if out_of_time:
+                save()
+                break
+
+
 def called():
     def epoch():
         for batch in loader:

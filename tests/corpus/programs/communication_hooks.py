@@ -27,7 +27,9 @@ if sys.argv[1] == "power_sgd":
     model.register_comm_hook(powerSGD_hook.PowerSGDState(None, start_powerSGD_iter=4), powerSGD_hook.powerSGD_hook)
 elif sys.argv[1] == "local_sgd":
     alone = dist.new_subgroups(1)[0]
-    model.register_comm_hook(post_localSGD_hook.PostLocalSGDState(None, alone, 6), post_localSGD_hook.post_localSGD_hook)
+    model.register_comm_hook(
+        post_localSGD_hook.PostLocalSGDState(None, alone, 6), post_localSGD_hook.post_localSGD_hook
+    )
     averager = PeriodicModelAverager(period=4, warmup_steps=6)
 else:
     model.register_comm_hook({}, with_error_feedback)

@@ -226,3 +226,15 @@ def test_a_file_with_other_line_endings_never_gets_a_wrong_place(tmp_path: Path,
     with path.open() as file:
         for count, _ in enumerate(file, 1):
             assert frames.next_line_at(file) in (None, count * len(lines[0]))
+
+
+def test_an_overwritten_variable_is_freed_while_its_function_runs():
+    def overwrite(frame):
+        frames.assign(frame, "batch", None)
+        frames.release_overwritten(frame)
+
+    for count in [1, 2]:
+        batch = Thing()
+        reference = weakref.ref(batch)
+        overwrite(sys._getframe())
+        assert (batch, reference()) == (None, None), count

@@ -224,19 +224,18 @@ STATES: dict[str, tuple[Callable[[], Any], Callable[[Any], Any]]] = {
     "map and filter": (lambda: map(str, filter(None, range(30))), next),
     "a count": (itertools.count, next),
     "a cycle": (lambda: itertools.cycle([1, 2, 3]), next),
+    "a chain of repeats": (lambda: itertools.chain.from_iterable(itertools.repeat([1, 2, 3], 9)), next),
+    "a starmap": (lambda: map(pow, itertools.count(2, 3), itertools.repeat(2)), next),
     "a slice of a chain": (lambda: itertools.islice(itertools.chain("abc", range(50)), 1, 40, 2), next),
     "a generator expression": (lambda: (2 * each for each in range(30)), next),
     "a generator": (lambda: epochs([1, 2, 3], 0), next),
     "generators in generators": (lambda: ((at, each) for at, each in enumerate(epochs([1, 2], 0))), next),
 }
-OF_ITERTOOLS = ("a method in C", "a count", "a cycle", "a slice of a chain", "a generator", "generators in generators")
 
 
 @pytest.mark.parametrize("steps", [1, 5])
 @pytest.mark.parametrize("name", STATES)
 def test_each_way_of_keeping_a_state_goes_on(name: str, steps: int) -> None:
-    if name in OF_ITERTOOLS and sys.version_info >= (3, 14):
-        pytest.skip("the iterators of itertools do not tell their state")
     set_up, step = STATES[name]
     then, now, differences = carry(set_up, lambda held: [step(held) for _ in range(steps)])
     assert [step(now) for _ in range(9)] == [step(then) for _ in range(9)]

@@ -175,8 +175,7 @@ def _never_started(reason: str, code: ExitCode) -> Finished:
 
 def _anew(rules: RecoveryRules) -> str:
     directory = rules.checkpointing.directory
-    is_of_lmres_run = rules.config.restarts_without_state is not None  # it always sets this limit
-    option = "--id" if is_of_lmres_run else "--rdzv-id"
+    option = "--id" if rules.config.is_of_prefix else "--rdzv-id"
     ways = f"use another {option} or checkpoint.durable.directory, or move the run's folder out of {directory}"
     return f"to start anew or from the program's own checkpoint, {ways}"
 

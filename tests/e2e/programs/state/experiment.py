@@ -60,7 +60,7 @@ def main():
     torch.manual_seed(int(os.environ.get("SEED", "1")))
     layers = net(dropout=settings.get("dropout", 0.2))
     if Path("pretrained.pt").exists():
-        layers.load_state_dict(torch.load("pretrained.pt"))
+        layers.load_state_dict(torch.load(os.environ.get("PRETRAINED", "pretrained.pt")))
     model = torch.nn.parallel.DistributedDataParallel(layers)
     optimizer = torch.optim.AdamW(model.parameters(), lr=args.rate)
     first = 0

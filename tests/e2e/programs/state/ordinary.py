@@ -81,7 +81,7 @@ def main():
     model = torch.nn.parallel.DistributedDataParallel(net())
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
     step, is_late = 0, False
-    for epoch in range(3):
+    for epoch in range(12 if "longer" in words else 3):
         sampler.set_epoch(epoch)
         for x, y in loader:
             loss = torch.nn.functional.cross_entropy(model(x), y)

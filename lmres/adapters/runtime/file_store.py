@@ -1,0 +1,32 @@
+"""Give each generation its own file for ``init_method="file://..."``.
+
+Workers that are stopped leave their addresses in that file, and their successors would connect to those.
+"""
+
+import contextlib
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+
+from lmres.adapters.interpose import patches, table
+
+
+def install(environment: Mapping[str, str]) -> None:
+    generation = int(environment.get("LMRES_GENERATION", "1"))
+    module = sys.modules.get("torch.distributed.rendezvous")
+    original = getattr(module, "FileStore", None)
+    if generation == 1 or original is None:
+        return
+
+    def create(path: str, world_size: int) -> object:
+        if environment.get("RANK") == "0":
+            for earlier in range(1, generation):
+                with contextlib.suppress(OSError):  # torch reports a folder that cannot be written
+                    Path(_path_of(path, earlier)).unlink()
+        return original(_path_of(path, generation), world_size)
+
+    patches.put(table.FILE_STORE, module, "FileStore", create)
+
+
+def _path_of(path: str, generation: int) -> str:
+    return path if generation == 1 else f"{path}.{generation}"

@@ -1,0 +1,15 @@
+"""The versions of Python whose running functions lmres can read and write."""
+
+import sys
+
+NEWEST = (3, 15)
+
+
+def problem() -> str:
+    """Return a warning if this interpreter is not supported, or an empty string."""
+    if sys.implementation.name == "cpython" and sys.version_info[:2] <= NEWEST:
+        return ""
+    return (
+        f"{sys.implementation.name} {sys.version.split()[0]} is not supported: a resume cannot restore the"
+        f" position in the training loop. Use CPython 3.10 to {NEWEST[0]}.{NEWEST[1]}, or a newer lmres"
+    )
