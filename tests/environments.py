@@ -53,7 +53,7 @@ ENVIRONMENTS = {
     "pinned": Environment("3.11", PINNED),
     "conda": Environment("3.13", "2.14", is_conda=True),
     "recent": Environment("3.13", "2.15"),
-    "python314": Environment("3.14", "2.14", is_conda=True),
+    "python314": Environment("3.14", "2.16"),
     "python315": Environment("3.15", "2.16"),
     "newest": Environment("3.12", ""),
 }

@@ -25,9 +25,9 @@ def test_the_run_names_the_package_and_waits_for_a_host_that_fits(tmp_path):
     other = install(tmp_path, "2.0", 0.2)
     policy = "checkpoint: {interval_steps: 100}\nworkers: {warm: false}\n"
     with story(tmp_path, nnodes="2:4", policy=policy) as run:
-        kept = run.cluster.start("a", env=usual, prefix=["env"], args={"node-rank": "1"})
+        kept = run.cluster.start("a", env=usual, prefix=["env"], args={"--node-rank": "1"})
         kept.wait_event("agent_joined")
-        lost = run.cluster.start("b", env=usual, prefix=["env"], args={"node-rank": "0"})
+        lost = run.cluster.start("b", env=usual, prefix=["env"], args={"--node-rank": "0"})
         kept.wait_event("training_resumed")
         run.cluster.start("s", env=other, prefix=["env"]).wait_event("agent_joined")
         run.trains()

@@ -244,7 +244,8 @@ BREAKPOINTS = Patch(
 )
 HIDING = Patch(
     "os.stat os.lstat os.listdir os.scandir os.mkdir",
-    when="after a restarted worker has failed in its set-up, until its state is restored",
+    when="after a restarted worker has failed in its set-up, until its state is restored; in a loader worker, for"
+    " the first batch of a stream that is read again",
     purpose="let the set-up run without the checkpoints that the loop has written",
     reason="moving them away would endanger them",
 )

@@ -127,7 +127,7 @@ class Ending(Protocol):
 
 
 class _Ours:
-    """Marks code of the training thread as not the program's own while entered. ``limit`` bounds the time of such code."""
+    """Marks code of the training thread as not the program's own while entered. ``limit`` bounds its time."""
 
     __slots__ = ("_engine", "limit", "on_change")
 

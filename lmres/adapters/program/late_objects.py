@@ -12,6 +12,9 @@ from lmres.adapters.variables import names, views
 from lmres.adapters.variables.nodes import GraphNode, Kind
 from lmres.adapters.variables.walk import Walk
 
+_WRITERS = ("csv:DictWriter", "csv:writer", ":SummaryWriter")
+"""These are not walked. Without one, a program would stop logging, or would write its header again."""
+
 
 class LateObjects:
     """Create it at the end of the setup."""
@@ -24,6 +27,8 @@ class LateObjects:
         """Return the qualified names of the classes and functions of these objects."""
         found = set()
         for node, value in zip(walked.graph, walked.objects, strict=True):
+            if node.first is None and node.label.endswith(_WRITERS):
+                found.add(node.label)
             if node.first is not None or node.kind not in (Kind.OBJECT, Kind.TUPLE):
                 continue
             if node.label not in self._verdicts:

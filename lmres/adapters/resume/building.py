@@ -408,8 +408,9 @@ class RoundRunner:
             for slot in slots[:-1] if is_asking else slots:  # a running instruction has taken the last one
                 if operator.length_hint(frames.on_stack(each, slot), FEW_ITEMS + 1) > FEW_ITEMS:
                     frames.put_on_stack(each, slot, iter(()))
-            for loop in (loop for loop in loops[outer:] if loop.target is None):
-                self._seeker.end_loop(each, loop)
+            if self._engine.rounds.count:  # before the first step, such a loop may collect the data for that step
+                for loop in (loop for loop in loops[outer:] if loop.target is None):
+                    self._seeker.end_loop(each, loop)
 
 
 def _head_line(frame: FrameType, loop: SourceLoop) -> int:

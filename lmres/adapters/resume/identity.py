@@ -141,7 +141,7 @@ class IdentityCheck:
         return bool(newer) or self._inputs.has_unnamed_load
 
     def _is_used(self, name: str) -> bool:
-        """Return whether a changed variable has led to another value or file. A timestamp counts only in an input's path."""
+        """Return whether a changed variable has led to another value or file. A timestamp must name an input."""
         value = self._values.get(name, "")
         earlier_files = {} if self._first is None else self._first.files
         new_files = [path for path in self._now.files if path not in earlier_files and value in path]

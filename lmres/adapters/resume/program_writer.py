@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import ast
 import copy
 import functools
 import itertools
+import operator
 import types
 from collections.abc import Callable, Sequence
 from types import FrameType
@@ -252,10 +254,15 @@ class ProgramWriter(VariableWriter):
         if is_last and not counts and iterator[0] in counted:
             return ""  # ``read_again`` knows how many
         present = scope_of(frame).variables()
+        shown: Callable[[Any], object] = _content
+        if counts:
+            shown = _itself
+        elif graph[iterator[0]].label == "builtins:enumerate" and isinstance(loop.target, ast.Name):
+            shown = operator.itemgetter(0)  # the target holds the count together with the item
+            counts = {name: graph[parts[name][0]].items[0] for name in names}
         goal = counts or {name: _content(self._writer.make(parts[name])) for name in names}
         if not goal:
             return ""
-        shown = (lambda value: value) if counts else _content
         items = itertools.islice(frames.on_stack(frame, slots[-1]), MAX_ITEMS_A_STEP * (self._captured.step + 1))
         if not loop.take_until(items, present, lambda: all(shown(present.get(name)) == goal[name] for name in goal)):
             return f"the loop '{loop.statement.text.text}' has not given the captured item again"
@@ -354,6 +361,7 @@ class ProgramWriter(VariableWriter):
                 findings.doubts.extend(map(str, settings))
         of_data = [each for each in mover.differences if each != IN_THREAD or not self.has_read]
         findings.differences[:0] = of_data
+        findings.faults.extend(mover.faults)
         if lost:
             findings.differences.extend([*(str(each) for each in lost if each.now != _NOTHING), *self._writer.problems])
         # Snapshots before format 12 do not say which iteration has created an object, so no attempt could do better.
@@ -370,6 +378,10 @@ class ProgramWriter(VariableWriter):
 
     def _is_renamed(self, found: compare.VariableDifference) -> bool:
         return type(found.then) is str and any(found.then.replace(*pair) == found.now for pair in self.renames.items())
+
+
+def _itself(value: object) -> object:
+    return value
 
 
 def _content(value: object) -> object:

@@ -135,7 +135,7 @@ class Resumer:
         captured = _read(restored)
         resharding = resizing.resharding(captured, restored.other, settings, report) if restored.other else None
         is_borrowed = restored.source == "replica" and restored.origin < 0  # in quorum mode; no vault has given it
-        unread = UnreadTensors(lambda: self._seeker.watch_all_calls(), self._failing)
+        unread = UnreadTensors(lambda: self._seeker.watch_all_calls(), self._failing)  # noqa: PLW0108 (made below)
         self._sandbox = sandbox = Sandbox(engine, functools.partial(places.is_of_loop, engine), unread.at_c_call)
         clearing.spare(engine, lambda: sandbox.is_in_set_up)
         attempt = ResumeAttempt(
@@ -203,7 +203,7 @@ class Resumer:
             hides = hides is None
             lessons.keep(hides=hides)
         if hides and self._moves:
-            clearing.hide(self._engine, lambda: self._sandbox.is_in_set_up)
+            clearing.hide(functools.partial(places.is_of_loop, self._engine), lambda: self._sandbox.is_in_set_up)
             if os.environ.get("RANK", "0") == "0":
                 say("lmres: the set-up has failed, so it now runs without the checkpoints that the loop has written")
 

@@ -145,7 +145,7 @@ class Seeker:
             self._watch_new_threads()
 
     def _watch_new_threads(self) -> None:
-        """Move to the thread that calls a function with a training loop. The route does not begin in the main module."""
+        """Move to the first new thread that calls a function with a training loop."""
         theirs: Any = threading.gettrace()
 
         def on_call(frame: FrameType, event: str, argument: object) -> TraceFunction | None:

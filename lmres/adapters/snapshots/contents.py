@@ -85,7 +85,7 @@ class ProgramContents:
         self._engine = engine
         self._first_graph = b""
         self._later_baselines: dict[int, Baseline] = {}
-        """If a setup loop repeats, the setup ends where that loop begins. These are by the length of the setup's calls."""
+        """If a setup loop repeats, the setup ends where that loop begins. The key is the number of setup calls."""
         self._first_settings: dict[str, object] = {}
         self._coming_folders: list[str] = []
         self._hidden_labels: list[str] = []

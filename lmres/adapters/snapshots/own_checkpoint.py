@@ -13,7 +13,6 @@ import torch
 
 from lmres.adapters.capture.fingerprint import fingerprint
 from lmres.adapters.capture.program import class_name
-from lmres.adapters.capture.tensors import local
 from lmres.adapters.interpose import checkpoints, patches, table, training_thread
 from lmres.adapters.program.registry import ProgramObjects
 from lmres.adapters.proof.step_hashes import StepHashes
@@ -131,7 +130,11 @@ def step_of(
 def _has_captured_weights(model: torch.nn.Module, captured: Captured) -> bool:
     """Return whether all trained parameters of a model are equal to those of the snapshot's first model."""
     items = dict(captured.loaded.meta["roots"][0]["parameters"])
-    trained = {name: local(each.detach()) for name, each in model.named_parameters() if each.requires_grad}
+    trained = {
+        name: getattr(each, "_local_tensor", each).detach()
+        for name, each in model.named_parameters()
+        if each.requires_grad
+    }
     for name, weights in trained.items():
         stored = captured.loaded.tensors.get(items.get(name, ""))
         if (

@@ -1,6 +1,6 @@
 """Find the hooks that were installed during the training and may hold a state.
 
-A resume installs such a hook again by rerunning its iteration, but with other weights. So a mask or a threshold that the
+A resume installs such a hook again by rerunning its iteration, but with other weights. A mask or a threshold that the
 hook has computed from the weights must come from the snapshot. The hooks of the setup are not walked for this, because
 the next setup builds them in the same way.
 """

@@ -14,7 +14,7 @@ from typing import Any
 import torch
 
 from lmres.adapters.spi.outside import inner_code
-from lmres.adapters.variables.frames import MISSING
+from lmres.adapters.variables.frames import MISSING, contents
 from lmres.adapters.variables.scopes import is_own_module, stack
 from lmres.system.classes import subclasses
 
@@ -92,7 +92,20 @@ def find_class(label: str) -> object:
 def _search(label: str) -> object:
     name = label.partition(":")[2]
     found = [each for each in subclasses(object) if each.__qualname__ == name and label_of(each) == label]
-    return found[0] if len(found) == 1 else MISSING
+    # A function defines its class again in each call. They are interchangeable if they have bound the same values.
+    return found[-1] if len(set(map(_bound_values, found))) == 1 else MISSING
+
+
+def _bound_values(kind: type) -> tuple[object, ...]:
+    """Return something that is equal for classes with the same bases, code, closures and class attributes."""
+    bound: list[object] = list(kind.__bases__)
+    for name, member in vars(kind).items():
+        function = member.fget if type(member) is property else _unbound(member)
+        if type(function) is types.FunctionType:
+            bound += [function.__code__, *(function.__defaults__ or ()), *map(contents, function.__closure__ or ())]
+        elif not name.startswith(("__", "_abc_")):
+            bound.append(member)
+    return tuple(id(each) for each in bound if each is not kind)
 
 
 forget_classes = _search.cache_clear

@@ -44,7 +44,7 @@ class Kind(enum.IntEnum):
     GENERATOR = 7  # like a scope; ``data``: the number of the ``yield`` at which it waits, 0 before the first
     ITERATOR = 8  # of Python itself; its items and its one attribute are what ``__reduce__`` tells
     PASS = 9  # the iterator of a data loader
-    FILE = 10  # ``data``: path, mode, encoding and position
+    FILE = 10  # ``data``: path, mode, encoding, position, and since format 12 the size
     LONG = 11  # a long container that is not walked; ``data``: a hash of a sample
     INERT = 12  # holds nothing that training depends on: a logger, a lock, a process group
     UNKNOWN = 13  # cannot be seen into; ``data``: a hash of its state if it has one

@@ -13,11 +13,12 @@ from lmres.adapters.capture.arriving import Guess
 from lmres.adapters.capture.tensors import NAMES, as_bytes, is_freed, local, spec_of
 from lmres.adapters.capture.transfer import stack_into, to_host
 from lmres.adapters.variables.baseline import Baseline, digest_of_array
+from lmres.adapters.variables.names import label_of
 from lmres.adapters.variables.nodes import GraphNode, Kind
 from lmres.errors import CaptureError
 
 FIRST_BYTES = 1 << 17
-"""So much of the constants is kept in the baseline."""
+"""So much of the constant tensors, and of the arrays, is kept in the baseline."""
 BUNDLED_FROM = 16
 BUNDLED_BYTES = 1 << 16
 """So many tensors of one shape and at most this size become one item, since each item costs time."""
@@ -45,6 +46,8 @@ class Described(NamedTuple):
     is_sharded: bool = False
     raw: bytes | None = None
     """The values of a small constant, only in the baseline. The first round of a loop may have made it."""
+    subclass: str = ""
+    """The class of a tensor that differs from a plain one only by ``__torch_function__``."""
 
 
 class Tensors:
@@ -60,6 +63,7 @@ class Tensors:
         self._baseline, self._guesses = baseline, guesses
         self._is_first = not baseline.graph
         self._room = FIRST_BYTES
+        self._room_for_arrays = FIRST_BYTES
         self._kept, self._kept_ids = kept, {id(each): where for each, where in kept}
         self._scratch = {_storage(each) for each in scratch}
         self._by_storage: dict[int, list[torch.Tensor]] | None = None
@@ -68,6 +72,14 @@ class Tensors:
     def describe(self, node: GraphNode, tensor: torch.Tensor) -> None:
         """Complete the node. It may get the tensor's base as an item."""
         where: object = None
+        is_of_loop = node.first is None and not self._is_first and id(tensor) not in self._kept_ids
+        if is_of_loop and _is_thin_subclass(tensor):
+            with torch._C.DisableTorchFunctionSubclass():
+                plain = torch.Tensor.as_subclass(tensor, torch.Tensor).detach()
+            self.describe(node, plain)
+            if node.kind is Kind.TENSOR:
+                node.data += [None, label_of(type(tensor))]
+            return
         if id(tensor) in self._kept_ids:
             holds, where = ValueSource.KEPT, self._kept_ids[id(tensor)]
         elif not _has_values(tensor) or (self._scratch and _storage(tensor) in self._scratch):
@@ -114,7 +126,7 @@ class Tensors:
             (node, each, (_storage(each), each.untyped_storage().nbytes()))
             for node, each in self._stored
             if node.first is None and node.kind is Kind.TENSOR and type(each) is torch.Tensor
-            if each.layout is torch.strided and not each.requires_grad
+            if each.layout is torch.strided and not each.requires_grad and id(each) in parts
         ]
         if len({storage for _, _, storage in made}) == len(made):
             return
@@ -137,6 +149,9 @@ class Tensors:
         digest = digest_of_array(value) if self._is_first or (first and first[0] == ValueSource.CONSTANT) else None
         if self._is_first or (first and first[1:3] == [digest, shape]):
             node.data = [int(ValueSource.CONSTANT), digest, shape, dtype]
+            if self._is_first and is_numpy and value.nbytes <= self._room_for_arrays:
+                self._room_for_arrays -= value.nbytes
+                node.data = [*Described(*node.data)._replace(raw=value.tobytes())]
             return
         node.data = [int(ValueSource.STORED), None, shape, dtype]
         if is_numpy:
@@ -182,6 +197,14 @@ class Tensors:
         if self._guesses is None:
             stack_into(made, rows)
         return made
+
+
+def _is_thin_subclass(tensor: torch.Tensor) -> bool:
+    """Return whether a tensor has a class with its own ``__torch_function__``, and no state beside its values."""
+    kind = type(tensor)
+    if kind is torch.Tensor or kind.__torch_dispatch__ is not torch.Tensor.__torch_dispatch__:
+        return False
+    return not (issubclass(kind, torch.nn.Parameter) or vars(tensor) or _has_values(tensor))
 
 
 def _has_values(tensor: torch.Tensor) -> bool:

@@ -154,7 +154,10 @@ def _layout(kind: type) -> _Layout:
     base = _base_of(kind)
     own = [vars(each) for each in kind.__mro__ if "__slots__" in vars(each) or each is defaultdict]
     slots = {name: each for held in own for name, each in held.items() if type(each) is types.MemberDescriptorType}
-    pointers = len(slots) + (kind.__dictoffset__ > 0) + (kind.__weakrefoffset__ > 0)
+    # A slot that is declared twice takes memory twice.
+    declared = [name for held in own if type(held.get("__slots__")) in (list, tuple) for name in held["__slots__"]]
+    repeated = sum(declared.count(name) - 1 for name in slots if name in declared)
+    pointers = len(slots) + repeated + (kind.__dictoffset__ > 0) + (kind.__weakrefoffset__ > 0)
     has_parts = bool(base is not object or slots or kind.__dictoffset__)
     has_more = kind.__basicsize__ > base.__basicsize__ + 8 * pointers or kind.__itemsize__
     return _Layout(has_parts and not has_more, base, slots)
@@ -450,9 +453,10 @@ def _file(file: Any) -> GraphNode:
             at = frames.next_line_at(file)
         else:
             file.flush()
-        if "w" in file.mode and "+" not in file.mode and at != os.fstat(file.fileno()).st_size:
+        size = os.fstat(file.fileno()).st_size
+        if "w" in file.mode and "+" not in file.mode and at != size:
             at = 0  # what follows is not of lost steps: another rank has written it, or the program seeks
-        data = [file.name if isinstance(file.name, str) else "", file.mode, getattr(file, "encoding", None), at]
+        data = [file.name if isinstance(file.name, str) else "", file.mode, getattr(file, "encoding", None), at, size]
     except (OSError, ValueError, AttributeError):  # it is no file on a disk, or the program will meet the error itself
         return _inert(file)
     return _hidden(file) if at is None else GraphNode(Kind.FILE, "file", data=data)

@@ -12,9 +12,10 @@ import torch
 
 from lmres.adapters.capture.tensors import DTYPES, as_bytes, core, spec_of
 from lmres.adapters.capture.transfer import copy_all
+from lmres.adapters.variables import names
 from lmres.adapters.variables.baseline import version_of
 from lmres.adapters.variables.frames import MISSING
-from lmres.adapters.variables.nodes import GraphNode
+from lmres.adapters.variables.nodes import GraphNode, Kind
 from lmres.adapters.variables.tensors import Described, ValueSource
 
 
@@ -48,11 +49,13 @@ class TensorWriter:
             self._parameters.append(live)
         return live
 
-    def constant(self, first: GraphNode) -> torch.Tensor:
+    def constant(self, first: GraphNode) -> object:
         """Return a constant that the set-up has not made, from its node in the baseline."""
         described = Described(*first.data)
         if described.raw is None:
             return MISSING
+        if first.kind is Kind.ARRAY:
+            return sys.modules["numpy"].frombuffer(described.raw, dtype=described.dtype).reshape(described.shape).copy()
         raw = torch.frombuffer(bytearray(described.raw), dtype=torch.uint8) if described.raw else torch.empty(0)
         made = raw.view(DTYPES[described.dtype]).reshape(described.shape)
         return _as_described(made.to(_device(described, None)), described)
@@ -147,6 +150,11 @@ def _device(described: Described, live: Any) -> torch.device:
 
 
 def _as_described(made: torch.Tensor, described: Described) -> torch.Tensor:
+    if described.subclass:
+        kind = names.find_class(described.subclass)
+        if not (isinstance(kind, type) and issubclass(kind, torch.Tensor)):
+            raise LookupError(f"the tensor class {described.subclass} is not defined")
+        made = made.as_subclass(kind)
     if described.is_parameter:
         return torch.nn.Parameter(made, requires_grad=bool(described.grad))
     return made.requires_grad_() if described.grad else made
@@ -158,7 +166,7 @@ restarted_files: set[tuple[int, int]] = set()
 
 def file_at(node: GraphNode, path: str, live: Any) -> object:
     """Return the open file of a node, at its position. A log that is not appended to loses the lines of lost steps."""
-    _, mode, encoding, at = node.data
+    _, mode, encoding, at, *size = node.data
     is_open = not getattr(live, "closed", True) and (not path or getattr(live, "name", None) == path)
     if "r" in mode and "+" not in mode:
         with contextlib.suppress(OSError):  # the comparison names it
@@ -170,7 +178,7 @@ def file_at(node: GraphNode, path: str, live: Any) -> object:
             return open(path, "ab" if "b" in mode else "a", encoding=encoding)
         return live
     live.flush()
-    is_placed = "a" not in mode and "a" not in live.mode and (at > 0 or "+" in mode)
+    is_placed = "a" not in mode and "a" not in live.mode and (at > 0 or size == [0] or "+" in mode)
     status = os.fstat(live.fileno())
     is_same_file = path == node.data[0] and (status.st_dev, status.st_ino) not in restarted_files
     if is_placed and is_same_file and at <= status.st_size:

@@ -1,4 +1,4 @@
-"""``entry_points.py KIND``: a library, a retry loop or a thread calls ``main``. Its setup must run as in a first start."""
+"""``entry_points.py KIND``: a library, a retry loop or a thread calls ``main``."""
 
 import os
 import subprocess

@@ -1,4 +1,4 @@
-"""``followed_sweep.py [optuna]``: only rank 0 runs the loop of a sweep library. The others get each trial by broadcast."""
+"""``followed_sweep.py [optuna]``: only rank 0 runs the loop of a sweep library. The others follow by broadcast."""
 
 import sys
 from pathlib import Path

@@ -14,7 +14,6 @@ a stream that cannot be seen into, without a state  it is read up to its place
 A stream is also read up to its place if its state lacks its shuffle buffer, or if another way has proved wrong.
 """
 
-import contextlib
 import functools
 import itertools
 import time
@@ -31,11 +30,13 @@ from lmres.adapters.capture import rng
 from lmres.adapters.program.loaders import streams
 from lmres.adapters.program.loaders.passes import Pass, Passes, PassMove, PassPlace, is_stream, length_of, pass_of
 from lmres.adapters.program.loaders.workers import WorkerNote
+from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.variables import write
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.names import label_of
 from lmres.adapters.variables.nodes import Graph, GraphNode
 from lmres.adapters.variables.opaque import hides
+from lmres.errors import ResumeError
 from lmres.system.log_output import say
 
 PROGRESS_EVERY_S = 5.0
@@ -61,6 +62,7 @@ class Mover:
         self.has_read = self.has_set = False
         """A stream was read up to its place; a pass has got a state instead."""
         self.differences: list[str] = []
+        self.faults: list[str] = []
         self.doubts: list[str] = []
         self.stretch = 1.0
         """How many batches a pass has now for each that it had."""
@@ -216,7 +218,7 @@ class Mover:
                 iterator._sampler_iter = itertools.chain(list(itertools.islice(indices, 1)), indices)
 
         rounds = skipped // loader.num_workers if loader.num_workers and state is None else 0
-        move = PassMove(notes, rounds, skip if place.first or skipped else None)
+        move = PassMove(notes, rounds, skip if place.first or skipped else None, began_s=place.began_s)
         if not self.is_others:
             rng.set_rng(rng.unpack(place.made))
         self._passes.move_next(move, place.indices if is_stream(iterator) else 0)
@@ -242,8 +244,14 @@ class Mover:
         """Fetch so many batches. The last ones replace the contents of those that the program holds."""
         mine, before, told_s = _pass(iterator), rng.pack(rng.get_rng()), time.monotonic()
         for number in range(count):
-            with contextlib.suppress(Exception):  # the program has met this error before, and has gone on
+            try:
                 next(iterator)
+            except ResumeError:
+                self.faults.append(f"{_name(iterator)} cannot load its own state")
+                self._passes.note_error()
+                return
+            except Exception as error:  # the program has met this error before, and has gone on
+                pass_on(error)
             if mine.is_over:
                 break
             if time.monotonic() - told_s >= PROGRESS_EVERY_S:

@@ -6,6 +6,7 @@ each pass, and a batch costs only a count.
 
 import functools
 import itertools
+import time
 import weakref
 import zlib
 from collections import deque
@@ -14,6 +15,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import torch
+from torch.utils.data._utils.fetch import _IterableDatasetFetcher
 from torch.utils.data.dataloader import DataLoader, _DatasetKind
 from torch.utils.data.dataloader import _BaseDataLoaderIter as LoaderIterator
 
@@ -50,6 +52,8 @@ class PassPlace(NamedTuple):
     indices: int
     notes: dict[int, Any]
     is_in_thread: bool
+    began_s: float = 0.0
+    """When the pass began, in Unix seconds. 0 before format 12."""
 
 
 @dataclass(slots=True)
@@ -65,6 +69,8 @@ class PassMove:
     state: object = None
     load: Callable[[], None] | None = None
     """Loads that state of a stream, at the next fetch: before it, the stream's attributes may be written."""
+    began_s: float = 0.0
+    """When the captured pass began."""
     set_until: int = 0
     """If the pass has loaded a state, an error up to this batch may come from that."""
 
@@ -79,6 +85,7 @@ class Pass:
         self.workers: int = loader.num_workers
         self.length = length_of(loader)
         self.made, self.first, self.sampler = made, b"", b""
+        self.began_s = time.time()
         self.delivered = self.asked = 0
         self.is_over = self.is_in_thread = False
         self.indices: object = None
@@ -109,6 +116,7 @@ class Pass:
             indices=indices,
             notes={worker: list(note) for worker, note in self.notes.items()},
             is_in_thread=self.is_in_thread,
+            began_s=self.move.began_s or self.began_s,
         )
 
     def take_over(self, place: PassPlace) -> None:
@@ -154,6 +162,7 @@ class Pass:
         if self.asked <= self.workers:  # torchdata may begin with any worker
             own = {worker: note for worker, note in self.move.goals.items() if worker == self.asked - 1}
             task.count, task.notes = self.move.rounds, self.move.goals if is_stateful(loader) else own
+            task.began_s = self.move.began_s if is_stream(iterator) and not is_stateful(loader) else 0.0
         return task
 
     def take(self, answer: WorkerAnswer) -> object:
@@ -188,6 +197,8 @@ def sampled(loader: DataLoader) -> dict[str, object]:
 
 def _view(iterator: LoaderIterator) -> GraphNode:
     mine, label = pass_of(iterator), label_of(type(iterator))
+    if mine is None and hasattr(fetcher := vars(iterator).get("_dataset_fetcher"), "dataset_iter"):
+        return GraphNode(Kind.OBJECT, label, ["_dataset_fetcher"], [fetcher])
     if mine is None or (loader := mine.loader()) is None:
         return GraphNode(Kind.HIDDEN, label)
     parts = {"loader": loader}
@@ -216,6 +227,7 @@ class Passes:
         self._numbers = itertools.count()
         self._iterators: weakref.WeakValueDictionary[int, LoaderIterator] = weakref.WeakValueDictionary()
         views.SPECIAL[LoaderIterator] = _view
+        views.show_only(_IterableDatasetFetcher, ("dataset_iter", "ended"))
         for name, make in {"__init__": self._init, "_next_index": self._next_index, "__next__": self._next}.items():
             patches.wrap(table.LOADERS, LoaderIterator, name, make)
 
@@ -230,6 +242,10 @@ class Passes:
         """Drop the batches that were kept during the resume."""
         for each in filter(None, map(pass_of, self)):
             each.batches.clear()
+
+    def note_error(self) -> None:
+        """Note that a stream could not load its state."""
+        self._on_error()
 
     def report_errors(self, on_error: Callable[[], None]) -> None:
         """Call this function when a pass raises soon after it was set to its place."""
@@ -255,12 +271,15 @@ class Passes:
 
     def _init(self, original: Callable[..., object]) -> Callable[..., object]:
         def call(iterator: LoaderIterator, loader: DataLoader, *args: object, **kwargs: object) -> None:
-            # fastai makes these iterators for an object of its own. They count as any that cannot be seen into.
+            # fastai makes these iterators for an object of its own. Without workers, their streams are walked.
             if self._engine.is_protected and isinstance(loader, DataLoader) and "sampler" in vars(loader):
                 self._begin(iterator, loader, rng.pack(rng.get_rng()))
                 if loader.persistent_workers and not patches.is_installed(table.KEPT_WORKERS):
                     patches.wrap(table.KEPT_WORKERS, LoaderIterator, "_reset", self._reset)
+            earlier = vars(iterator).get("_dataset")
             original(iterator, loader, *args, **kwargs)
+            if earlier is not None and earlier is vars(loader).get("dataset"):
+                iterator._dataset = earlier  # outside of its ``__iter__``, a subclass may show another one
 
         return call
 

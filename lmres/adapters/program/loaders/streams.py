@@ -9,6 +9,8 @@ from torch.utils.data import DataLoader, IterableDataset
 from torch.utils.data._utils.fetch import _BaseDatasetFetcher as Fetcher
 
 from lmres.adapters.variables.names import is_walked
+from lmres.errors import ResumeError
+from lmres.system.torch_names import describe
 
 _DEPTH = 4
 
@@ -69,7 +71,12 @@ def first_fetch(dataset: IterableDataset, load_state: Callable[[], None], fetch:
     """Load a state and return the next batch. What the load has set, and the fetch has left as it is, is taken back:
     many streams would begin each later pass there too."""
     before = [(owner, dict(getattr(owner, "__dict__", {}))) for owner in _owners(dataset)]
-    load_state()
+    try:
+        load_state()
+    except Exception as error:
+        raise ResumeError(
+            f"the stream {type(dataset).__name__} cannot load its own state: {describe(error)}"
+        ) from error
     loaded = []
     for owner, attributes in before:
         for name, value in attributes.items():

@@ -23,6 +23,7 @@ import time
 import weakref
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
@@ -33,6 +34,7 @@ from torch.utils.data._utils.pin_memory import pin_memory
 from lmres.adapters.capture import rng
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.program.loaders import streams
+from lmres.adapters.program.outputs import clearing
 from lmres.adapters.runtime.signals import HOLD_S, inherited
 from lmres.adapters.variables import nodes
 from lmres.adapters.variables.baseline import Baseline
@@ -66,16 +68,17 @@ class Task:
     ``must_note``: whatever it costs. ``is_bare``: without the stream, whose state the loader keeps itself.
 
     Only in a worker's first task: ``count``, the batches that it has left out, and ``notes``, by worker. It answers
-    without a batch until it is at its note."""
+    without a batch until it is at its note. ``began_s``: when a stream that is read again first began."""
 
     indices: object
     must_note: bool = False
     is_bare: bool = False
     count: int = 0
     notes: Mapping[int, WorkerNote] | None = None
+    began_s: float = 0.0
 
     def __reduce__(self) -> tuple[object, ...]:
-        return _received, (self.indices, self.must_note, self.is_bare, self.count, self.notes)
+        return _received, (self.indices, self.must_note, self.is_bare, self.count, self.notes, self.began_s)
 
 
 @dataclass(slots=True)
@@ -161,7 +164,9 @@ class _Reader:
             state = _load(fetcher, goal) if goal is not None else None
         except Exception as error:
             answer.problem = f"{describe(error):.200}"
-        if state is None:
+        if goal is None and task.began_s:
+            answer.batch = _fetch_as_at(task.began_s, fetch)
+        elif state is None:
             answer.batch = fetch()
         else:
             answer.batch = streams.first_fetch(fetcher.dataset, functools.partial(streams.load, fetcher, state), fetch)
@@ -191,6 +196,20 @@ class _Reader:
                 data = nodes.encode((rng.pack(rng.get_rng()), frozen, getattr(fetcher, "ended", False)))
         self._next_note_s = time.monotonic() + (time.thread_time() - began_s) / NOTES_SHARE
         return WorkerNote(self._count, data) if data is not None else None
+
+
+def _fetch_as_at(began_s: float, fetch: Callable[[], object]) -> object:
+    """Fetch the first batch without the checkpoints that were written after a time. A stream may load the newest one by
+    itself, and would then not begin where it did."""
+
+    def is_newer(path: Path) -> bool:
+        return os.path.lexists(path) and path.lstat().st_mtime > began_s
+
+    clearing.hide(is_newer, lambda: True)
+    try:
+        return fetch()
+    finally:
+        patches.remove(table.HIDING)
 
 
 def _held(fetcher: Fetcher) -> dict[str, object]:

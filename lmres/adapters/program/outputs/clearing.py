@@ -111,16 +111,16 @@ class _Entries(contextlib.nullcontext[Any]):
         return next(self._entries)
 
 
-def hide(engine: Memory, is_in_set_up: Callable[[], bool]) -> None:
-    """Hide those files until the sandbox ends, and the folders that have one and only files of the loop."""
+def hide(is_of_loop: Callable[[Path], bool], is_in_set_up: Callable[[], bool]) -> None:
+    """Hide the loop's checkpoints and their folders, until the patch ``table.HIDING`` is removed."""
     made = {Path.cwd(), *Path.cwd().parents}
 
     def is_hidden(path: Path) -> bool:
-        if path in made or not places.is_of_loop(engine, path):
+        if path in made or not is_of_loop(path):
             return False
         has_checkpoint = path.suffix in _CHECKPOINTS
         for each in path.rglob("*") if path.is_dir() else ():
-            if not places.is_of_loop(engine, each):
+            if not is_of_loop(each):
                 return False
             has_checkpoint |= each.suffix in _CHECKPOINTS
         return has_checkpoint

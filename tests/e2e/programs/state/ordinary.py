@@ -3,6 +3,7 @@
 ``limit``: it stops itself when the file ``late`` exists, which it makes after each seventh step. ``server``: its loader
 asks the URL in the file ``url`` for each row. ``build``: its set-up builds under torch's lock; the first builder never
 ends. ``hook``: an import hook sets ``exec_module`` on torch's loader. ``wandb``, ``mlflow``: it reports its steps.
+``longer``: it makes four times as many steps, so a replica does not finish while another one restarts.
 """
 
 import importlib.machinery
