@@ -8,7 +8,6 @@ import builtins
 import contextlib
 import fcntl
 import gc
-import io
 import os
 import shutil
 import tempfile
@@ -97,7 +96,7 @@ class ScratchFiles:
         """Return whether what the program writes to this descriptor is valid after the file's earlier contents."""
         if stateful_files.has_stateful_format(path):
             return False
-        is_text = any(isinstance(file, io.TextIOBase) and file.fileno() == number for file in self._open_files())
+        is_text = any(hasattr(file, "encoding") and file.fileno() == number for file in self._open_files())
         if (
             is_text
             or _flags(number) != os.O_WRONLY

@@ -26,7 +26,7 @@ from lmres.adapters.capture.copy_cuda import wait_for_streams
 from lmres.adapters.capture.fingerprint import Late, Sample, spread
 from lmres.adapters.capture.state import TrainingState
 from lmres.adapters.program import generators, process, tuning
-from lmres.adapters.program.engine import SETUP_DEPTH, Arguments, Moment, ProgramEngine
+from lmres.adapters.program.engine import ROUND_BEGAN, SETUP_DEPTH, Arguments, Moment, ProgramEngine
 from lmres.adapters.program.inputs import SetupInputs
 from lmres.adapters.program.loaders.passes import Passes
 from lmres.adapters.program.loaders.sources import Sources
@@ -84,6 +84,7 @@ class ProgramContents:
         """Called with each walk that is captured."""
         self._engine = engine
         self._first_graph = b""
+        self._epoch_began = 0
         self._later_baselines: dict[int, Baseline] = {}
         """If a setup loop repeats, the setup ends where that loop begins. The key is the number of setup calls."""
         self._first_settings: dict[str, object] = {}
@@ -127,6 +128,11 @@ class ProgramContents:
 
     def watch_sources(self, frame: FrameType, arguments: Arguments) -> None:
         """Call it at the first forward of each step in a loop."""
+        engine = self._engine
+        if len(engine.loops.training) > 1 and engine.learned.get(ROUND_BEGAN) == engine.steps:
+            if engine.steps > self._epoch_began + 1:  # else each step has its own iteration of the outermost loop
+                self.sources.note_new_epoch()
+            self._epoch_began = engine.steps
         if self.sources.are_stale:
             batch = functools.cache(lambda: awaited(hash_of_batch(arguments)))
             self.sources.watch(self.walk(scopes(frame), []), batch)

@@ -17,6 +17,7 @@ from lmres.adapters.variables import frames
 from lmres.adapters.variables.frames import MISSING
 
 _WORD = ctypes.sizeof(ctypes.c_void_p)
+_HAS_REDUCE = sys.version_info < (3, 14)
 _FIELDS: dict[type, tuple[str, ...]] = {
     itertools.cycle: ("source", "saved", "index"),
     itertools.islice: ("source", "next", "stop", "step", "taken"),
@@ -30,7 +31,7 @@ _FIELDS: dict[type, tuple[str, ...]] = {
 def reduce(iterator: Any) -> tuple[Any, ...]:
     """Return the class, the arguments and perhaps the state of an iterator. Raises TypeError if they are hidden."""
     kind = type(iterator)
-    if sys.version_info < (3, 14) or kind.__module__ != "itertools":
+    if _HAS_REDUCE or kind.__module__ != "itertools":
         return tuple(iterator.__reduce__())
     if kind is itertools.count:
         return kind, _arguments_of_count(iterator)

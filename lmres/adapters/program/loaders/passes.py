@@ -26,7 +26,7 @@ from lmres.adapters.program.loaders.streams import is_stateful
 from lmres.adapters.program.loaders.workers import Restart, Task, WorkerAnswer, WorkerNote
 from lmres.adapters.proof.step_hashes import hash_of_batch
 from lmres.adapters.runtime.interrupts import pass_on
-from lmres.adapters.spi.engine import Position
+from lmres.adapters.spi.engine import Memory
 from lmres.adapters.variables import views
 from lmres.adapters.variables.frozen import classes, freeze, thaw
 from lmres.adapters.variables.names import label_of
@@ -70,7 +70,7 @@ class PassMove:
     load: Callable[[], None] | None = None
     """Loads that state of a stream, at the next fetch: before it, the stream's attributes may be written."""
     began_s: float = 0.0
-    """When the captured pass began."""
+    """A stream in a loader worker must not find checkpoints that were written after this time."""
     set_until: int = 0
     """If the pass has loaded a state, an error up to this batch may come from that."""
 
@@ -219,7 +219,7 @@ def _view(iterator: LoaderIterator) -> GraphNode:
 class Passes:
     """Patches torch's iterators, and knows those that are in use."""
 
-    def __init__(self, engine: Position) -> None:
+    def __init__(self, engine: Memory) -> None:
         self._next_move: tuple[PassMove, int] | None = None
         self._held = HELD_BATCHES
         self._on_error: Callable[[], None] = lambda: None
@@ -264,6 +264,8 @@ class Passes:
             mine.sampler = freeze(held, left_out=() if "dataset" in held else [loader.dataset])[0]
         except Exception as error:  # the hash of the indices shows whether that matters
             pass_on(error)
+        if self._engine.phase == "seek" and self._engine.lost_times:  # a checkpoint of a lost step may be incomplete
+            mine.move.began_s = self._engine.lost_times[-1][0]
         if self._next_move is not None:
             mine.move, mine.first_batch = self._next_move
             mine.notes, self._next_move = dict(mine.move.goals), None

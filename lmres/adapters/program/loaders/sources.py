@@ -52,6 +52,10 @@ class Sources:
         self._engine = engine
         self._counted: weakref.WeakValueDictionary[int, Counted] = weakref.WeakValueDictionary()
 
+    def note_new_epoch(self) -> None:
+        """Look for sources again, if there are any. The last epoch's may still be alive beside their successors."""
+        self.are_stale |= bool(self._counted)
+
     def at_forward(self) -> None:
         for each in self._counted.values() if self._counted else ():
             each.at_forward = each.taken

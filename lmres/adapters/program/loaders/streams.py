@@ -29,12 +29,17 @@ def state_of(fetcher: Fetcher) -> list[object] | None:
     """Return the states of a fetcher's stream and of its iterator, None if they do not tell its place."""
     dataset, iterator = fetcher.dataset, fetcher.dataset_iter
     parts: tuple[Any, Any] = dataset, (iterator if iterator is not dataset else None)
-    if not any(map(has_state, parts)) or lacks_buffer(dataset):
+    if not any(map(has_state, parts)) or lacks_buffer(dataset) or _loads_states_of_all_ranks(dataset):
         return None
     try:
         return [part.state_dict() if has_state(part) else None for part in parts]
     except TypeError:  # it needs arguments
         return None
+
+
+def _loads_states_of_all_ranks(dataset: object) -> bool:
+    code = getattr(getattr(type(dataset), "load_state_dict", None), "__code__", None)
+    return code is not None and code.co_varnames[1:2] == ("state_dicts",)
 
 
 def origin_of(dataset: IterableDataset) -> dict[str, Any] | None:
