@@ -11,6 +11,9 @@ from lmres.link.environment import CHECKPOINT_VARIABLE
 
 Resume = Literal["auto", "env", "none"]
 
+OWN_CHECKPOINT_MOVED_DATA = "the program's own checkpoint may have started its data loader elsewhere"
+"""If a failed verification says this, the next setups of all ranks run without that checkpoint."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ResumeSettings:
@@ -67,6 +70,8 @@ class ResumeSettings:
     """How often the resume has failed in a row. After a failure it finds a loop whatever calls lead to it."""
     is_managed: bool = False
     """The program's ``lmres.quorum.Manager`` captures and restores the state, so the engine is not installed."""
+    hides_own_checkpoints: bool = False
+    """See ``OWN_CHECKPOINT_MOVED_DATA``."""
     has_set_up_failed: bool = False
     """The program has raised in the set-up of the last attempt."""
     is_rehearsal: bool = False

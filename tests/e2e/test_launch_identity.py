@@ -156,6 +156,26 @@ def test_a_program_that_skips_a_finished_training_is_continued_and_keeps_its_bac
         assert not (tmp_path / "store").exists()
 
 
+def test_an_error_after_the_last_save_is_not_skipped_by_an_added_restart(tmp_path):
+    source = (STATE / "experiment.py").read_text().replace("step % 5 == 0", "step == STEPS")
+    failing = 'time.sleep(0.1)\n        assert step < STEPS, "the last evaluation fails"\n'
+    (tmp_path / "train.py").write_text(source.replace("fail_if_planted(out, step)\n", failing))
+    with Shell(tmp_path, PYTHONPATH=str(STATE)) as shell:
+        assert shell.run(f"{PREFIX} torchrun --standalone train.py --own-checkpoint") == [76]
+        assert "the last evaluation fails" in shell.log.rpartition("exit code 76")[2]
+
+
+def test_outputs_follow_a_program_that_changes_into_a_new_folder_at_each_start(tmp_path):
+    source = (STATE / "experiment.py").read_text().replace("step % 5 == 0", "step == 1")
+    source = source.replace('Path(f"kill-{out}")', 'Path("../kill")')
+    ending = '\nimport tempfile\nos.chdir(tempfile.mkdtemp(dir="."))\nmain()\ntorch.load("out/last.pt")'
+    (tmp_path / "train.py").write_text(source.replace("\nmain()", ending))
+    (tmp_path / "kill").touch()
+    with Shell(tmp_path, PYTHONPATH=str(STATE)) as shell:
+        assert shell.run(f"{PREFIX} torchrun --standalone train.py --own-checkpoint") == [0]
+        assert [each["level"] for each in shell.events("recovery_completed")] == ["exact"]
+
+
 def test_ctrl_c_reaches_the_program_as_a_keyboard_interrupt(tmp_path):
     source = (STATE / "experiment.py").read_text().replace("STEPS = 40", "STEPS = 10**6")
     ending = '\ntry:\n    main()\nexcept KeyboardInterrupt:\n    Path("interrupted").touch()'

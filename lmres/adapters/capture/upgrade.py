@@ -14,7 +14,7 @@ format release     differs from the next line in
 8                  no learning rates beside the state of a ``Manager``; fewer variables in ``life``
 9                  under ``lmres.enable``, all parts in the files of each rank, and gradients in the own part
 10                 no changes of the structure, no counts of sources, no finished futures
-11     0.7.0       no identity of the training (``snapshots.identity``)
+11     0.7.0       no identity of the training; no setup loops, late objects and hooks, or states of DDP's hooks
 12
 ====== =========== ===================================================================================================
 

@@ -60,6 +60,8 @@ class ResumeFindings:
     doubts: list[str] = field(default_factory=list)
     unseen: list[str] = field(default_factory=list)
     excuses: list[str] = field(default_factory=list)
+    causes_of_other_data: list[str] = field(default_factory=list)
+    """What the second attempt can avoid, if a repeated step of the first one deviates."""
 
 
 class _Vote(NamedTuple):
@@ -228,9 +230,10 @@ class ResumeProof:
     def _vote(self, proving: _Proving, unseen: Sequence[str]) -> _Vote:
         findings, step = self.findings, proving.last
         may_have_other_data = step.has_other_batch or any(not each.startswith(_NO_EXCUSES) for each in unseen)
+        causes = [] if self._settings.failures else findings.causes_of_other_data
         is_explained = (
             bool(findings.excuses)
-            or (may_have_other_data and not proving.can_read_again)
+            or (may_have_other_data and not (proving.can_read_again or causes))
             or self.is_alone
             or UNREPEATABLE in self._engine.learned
         )
@@ -238,7 +241,7 @@ class ResumeProof:
             differences=sentence([*findings.differences, *findings.doubts, *unseen]) if findings.differences else "",
             doubts=sentence(findings.doubts) if self._level is None else "",
             unseen=sentence(unseen),
-            deviation=step.deviation,
+            deviation=step.deviation and sentence([step.deviation, *causes]),
             explained=UNREPEATABLE if step.is_random else as_text(is_explained),
             is_equal=as_text(step.is_equal),
             has_same_bits=as_text(step.has_same_bits),

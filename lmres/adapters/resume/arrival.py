@@ -152,7 +152,7 @@ class Arrival:
         differences += misfits(attempt.engine.objects.roots, "exactness", "position")
         if attempt.engine.refused:
             differences.append(attempt.engine.refused)
-        if notes.set_up.source != attempt.contents.set_up.source:
+        if attempt.contents.has_edited_source(notes.set_up):
             excuses.append("source")
         if notes.set_up.machine != attempt.contents.set_up.machine:
             excuses.append("machine")

@@ -45,6 +45,7 @@ from lmres.adapters.variables.scopes import scope_of, scopes
 from lmres.adapters.variables.walk import Walk
 from lmres.adapters.variables.write import GraphWriter, WriteRules
 from lmres.adapters.variables.write_tensors import TensorWriter
+from lmres.link.settings import OWN_CHECKPOINT_MOVED_DATA
 from lmres.system.log_output import say
 
 _MOVED = (Kind.ITERATOR, Kind.GENERATOR, Kind.PASS, Kind.HIDDEN)
@@ -284,8 +285,16 @@ class ProgramWriter(VariableWriter):
         due = [each for each in self._taken if self._must_read(each) and each.node not in self._rules.own]
         present = self._contents.walk(scopes(frame)) if due else self._fresh
         twins = compare.pairs(graph, present.graph) if due else {}
+        drawn_from: set[int] = set()
         for then in (each for each in due if each.node in twins):
             source, name = present.objects[twins[then.node]], self._name(then)
+            is_filled_early = opaque.is_queue(graph[then.node])  # its producer has begun before the restore
+            if own_step and is_filled_early:
+                findings.causes_of_other_data.append(OWN_CHECKPOINT_MOVED_DATA)
+            if then.node in drawn_from and not sources.is_counted(source):  # its consumer has taken its items
+                self._rules.own = {*self._rules.own, then.node}
+                continue
+            drawn_from.update(at for at, _ in opaque.inside(graph, [then.node]))
             count, is_estimated = sources.lacking(source, then, self._captured.step, own_step)
             if is_estimated:
                 findings.unseen.append(f"the place of {name} is estimated")

@@ -131,6 +131,8 @@ class Resumer:
         self._on_arrival, self._on_failure = on_arrival, fail
         self._moves = settings.resume != "env"
         """False if the program begins its loop at the step by itself, so that its iterators stay where they are."""
+        self._writes_objects_early = not settings.failures or settings.hides_own_checkpoints
+        """Outer loops get their captured objects too, unless that may have caused the last failure."""
         report.loaded(restored.bytes)
         captured = _read(restored)
         resharding = resizing.resharding(captured, restored.other, settings, report) if restored.other else None
@@ -202,9 +204,9 @@ class Resumer:
         if self._settings.has_set_up_failed:
             hides = hides is None
             lessons.keep(hides=hides)
-        if hides and self._moves:
+        if (hides or self._settings.hides_own_checkpoints) and self._moves:
             clearing.hide(functools.partial(places.is_of_loop, self._engine), lambda: self._sandbox.is_in_set_up)
-            if os.environ.get("RANK", "0") == "0":
+            if hides and os.environ.get("RANK", "0") == "0":
                 say("lmres: the set-up has failed, so it now runs without the checkpoints that the loop has written")
 
     @property
@@ -301,7 +303,7 @@ class Resumer:
             state.arrival.keep_own_flags(frame)
             state.has_stale_models = True
             if state.writer is not None:
-                state.writer.leave_out(frame, loop, number, is_deep=not self._settings.failures)
+                state.writer.leave_out(frame, loop, number, is_deep=self._writes_objects_early)
                 state.arrival.put_back_own_flags(frame)
 
     def at_head(self, frame: FrameType, loop: SourceLoop, *, is_last: bool) -> None:
@@ -329,7 +331,7 @@ class Resumer:
             with attempt.part(VARIABLES):
                 state.has_stale_models = True
                 if writer is not None:
-                    writer.write_early(frame, is_deep=not self._settings.failures)
+                    writer.write_early(frame, is_deep=self._writes_objects_early)
                     state.arrival.put_back_own_flags(frame)
 
     def is_lost(self, site: Site) -> None:

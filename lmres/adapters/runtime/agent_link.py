@@ -52,6 +52,7 @@ class WorkerSession:
         self.signals: Any = None
         self.environment = dict(os.environ)
         """The environment with which the program began."""
+        self.start_folder = os.path.realpath("/proc/self/cwd")
         self.import_order = ImportOrder()
         self.events = itertools.count(1)
         """Numbers of the events on the page, other than steps."""

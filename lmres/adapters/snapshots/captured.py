@@ -46,6 +46,8 @@ class SetUpNotes:
     """The files that are open for writing."""
     source: int | None = None
     """A hash of the program's own modules."""
+    sources: Mapping[str, int] | None = None
+    """A hash for each of those modules, by its name. None before format 12."""
     machine: str | None = None
     """The kind of the processor and the versions of the libraries."""
 

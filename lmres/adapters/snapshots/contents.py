@@ -6,13 +6,14 @@ import contextlib
 import functools
 import itertools
 import math
+import operator
 import os
 import socket
 import sys
 import time
 import weakref
 import zlib
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from pathlib import Path
 from types import FrameType
@@ -111,20 +112,29 @@ class ProgramContents:
         self._first_graph, self._first_settings = nodes.encode(found.graph), process.settings()
         self._coming_folders = places.coming_folders(found.graph)
         life = {name: os.environ.get(name, "") for name in LIFE_VARIABLES}
-        files, source = (each.names.get("__file__") for each in scopes(frame).values() if each.names is not None), 0
-        for name in {each for each in files if type(each) is str and is_program(each)}:
-            with contextlib.suppress(OSError):
-                source ^= zlib.crc32(Path(name).read_bytes())
+        sources = _source_hashes(each.names for each in scopes(frame).values() if each.names is not None)
         self.set_up = SetUpNotes(
             built=tuning.built_settings(self._engine.objects),
             numbers=command_numbers(),
             life={**life, "pid": str(os.getpid()), "host": socket.gethostname()},
             generators=generators.origins(generators.states({})),
             files=places.written_files(),
-            source=source,
+            source=functools.reduce(operator.xor, set(sources.values()), 0),
+            sources=sources,
             machine=machine.kind(),
         )
         return found
+
+    def has_edited_source(self, earlier: SetUpNotes) -> bool:
+        """Return whether one of the program's modules differs from that of an earlier process.
+
+        The two setups end at different moments, so each may know modules that the other does not.
+        """
+        if earlier.sources is None:
+            return earlier.source != self.set_up.source
+        now = dict(self.set_up.sources or {})
+        now |= _source_hashes(vars(sys.modules[name]) for name in earlier.sources.keys() - now if name in sys.modules)
+        return any(now.get(name, digest) != digest for name, digest in earlier.sources.items())
 
     def watch_sources(self, frame: FrameType, arguments: Arguments) -> None:
         """Call it at the first forward of each step in a loop."""
@@ -288,6 +298,17 @@ class ProgramContents:
 
     def forget(self) -> None:
         self._samples = {}
+
+
+def _source_hashes(modules: Iterable[Mapping[str, object]]) -> dict[str, int]:
+    """Return a hash of the file of each module that belongs to the program. ``modules``: their globals."""
+    found = {}
+    for names in modules:
+        path = names.get("__file__")
+        if type(path) is str and is_program(path):
+            with contextlib.suppress(OSError):
+                found[str(names.get("__name__"))] = zlib.crc32(Path(path).read_bytes())
+    return found
 
 
 def states_of(optimizer: torch.optim.Optimizer, number: int) -> Iterator[tuple[torch.Tensor, tuple[int, int, str]]]:

@@ -83,6 +83,8 @@ class AgentContext:
     poke: Callable[[], None]
     secret_file: str | None = None
     ports: Ports = ANY
+    is_of_prefix: bool = False
+    """As in ``RunConfig``."""
     check_identity: bool = False
     began_s: float = field(default_factory=time.time)
     """When this agent began, in Unix seconds."""

@@ -46,7 +46,7 @@ from lmres.rendezvous.options import AgentOptions
 from lmres.rendezvous.protocol import rounds
 from lmres.rendezvous.protocol.agent import Agent
 from lmres.rendezvous.protocol.leases import extended, with_losses
-from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.plan import ExceptionInfo, Plan
 from lmres.rendezvous.protocol.planner import signals
 from lmres.rendezvous.protocol.planner.preemption import LAST_TO_END_MS, WRITE_SHARE
 from lmres.rendezvous.protocol.planner.resume import Checkpointing, doubts_of
@@ -108,6 +108,7 @@ class ControlLoop:
             poke=life.poke,
             secret_file=options.store.secret_file,
             ports=options.ports,
+            is_of_prefix=options.restarts_without_state is not None,
             check_identity=options.check_identity,
         )
         self._watch = StoreWatch(connection.store.clone(), agent, wake=life.poke, retry_s=used.heartbeat.interval_s)
@@ -203,9 +204,20 @@ class ControlLoop:
             emit("protection_off", plan.generation, adapter="all", parts=["checkpoint"], reason=reason)
         self._reporter.recoveries.formed(plan.generation)
         restored = Key(plan.recovery_step, plan.recovery_origin) if plan.recovery_step else None
+        self.workers.faults.expect_step_after(self._error_of_added_restart(plan))
         self.workers.begin(plan.generation, self.context.local_world_size, env, restored=restored, origin=plan.origin)
         self._detectors.begin(plan, slot)
         self._life.enter(AgentState.RUNNING)
+
+    def _error_of_added_restart(self, plan: Plan) -> ExceptionInfo | None:
+        """Return the program's exception if this plan restarts after one, although the command allows no restart."""
+        config = self.context.agent.view.config
+        if config is None or config.restarts_without_state != 0 or self.context.is_replica:
+            return None
+        cause = plan.cause
+        if cause is None or cause.failure_class != "user_exception" or cause.in_set_up:
+            return None
+        return cause.exception
 
     def await_verdict(self) -> None:
         """Wait until the workers or this agent end. Until then torch sees no exit code, so its polls are of no use."""

@@ -79,6 +79,7 @@ class NodeFaults:
         self._first_began_ms = self._cold_start_ms = 0
         self._output: LastOutput | None = None
         self._output_generation = 0
+        self._unresolved_error: ExceptionInfo | None = None
 
     def begin(self, generation: int, restored: Key | None, origin: int) -> None:
         """Note that new workers start, as in ``WorkerGroup.begin``."""
@@ -188,19 +189,40 @@ class NodeFaults:
         info = ExceptionInfo(type_name=type_name, message=text, last_lines=lines)
         self._add_fault(worker, finding, 1, crash.monotonic_ms, info)
 
+    def expect_step_after(self, error: ExceptionInfo | None) -> None:
+        """Name an error of the program that the next workers overcome only if they train, or None.
+
+        A program that fails after its last save would otherwise load it, skip the failing code and succeed.
+        """
+        self._unresolved_error = error
+
     def has_skipped_training(self, worker: WorkerProcess) -> bool:
-        """Return whether a worker that this job has restarted has not reached the loop that it was to continue."""
+        """Return whether a restarted worker that exits with 0 has not done what it was restarted for."""
+        return self._has_skipped_loop(worker) or self._has_skipped_error(worker)
+
+    def _has_skipped_loop(self, worker: WorkerProcess) -> bool:
         was_to_continue = self._restored is not None and worker.place.generation > 1 and not self._context.is_replica
         return was_to_continue and not (worker.reported.seeks or worker.reported.stepped)
+
+    def _has_skipped_error(self, worker: WorkerProcess) -> bool:
+        return self._unresolved_error is not None and not (worker.reported.stepped or worker.has_left_loop)
+
+    def _report_skipped_training(self, worker: WorkerProcess, at_ms: int) -> None:
+        error = self._unresolved_error
+        is_after_loop = True
+        if error is None or self._has_skipped_loop(worker):
+            text = "the restarted program has exited with 0 before its training loop, perhaps because its outputs exist"
+            error = ExceptionInfo(type_name="SystemExit", message=text, last_lines=())
+            is_after_loop = False
+        else:
+            log.warning("rank %d has ended without a step, so its earlier error still stands", worker.place.rank)
+        finding = classify_exception(type_name=error.type_name, message=error.message)
+        self._add_fault(worker, finding, 1, at_ms, error, is_after_loop=is_after_loop)
 
     def exited(self, worker: WorkerProcess, status: int, at_ms: int) -> None:
         """Report the exit of a worker, unless it is a success or its fault is known already."""
         if status == 0 and not (worker.reported.failed or worker.reported.signal) and self.has_skipped_training(worker):
-            text = "the restarted program has exited with 0 before its training loop, perhaps because its outputs exist"
-            finding = classify_exception(type_name="SystemExit", message=text)
-            self._add_fault(
-                worker, finding, 1, at_ms, ExceptionInfo(type_name="SystemExit", message=text, last_lines=())
-            )
+            self._report_skipped_training(worker, at_ms)
             return
         if worker.reported.failed or (status == 0 and not worker.reported.signal):
             return
@@ -223,7 +245,14 @@ class NodeFaults:
         self._add_fault(worker, finding, status, at_ms, info)
 
     def _add_fault(
-        self, worker: WorkerProcess, finding: FaultFinding, status: int, at_ms: int, exception: ExceptionInfo | None
+        self,
+        worker: WorkerProcess,
+        finding: FaultFinding,
+        status: int,
+        at_ms: int,
+        exception: ExceptionInfo | None,
+        *,
+        is_after_loop: bool = False,
     ) -> None:
         if not self._should_run(worker):
             return
@@ -243,8 +272,8 @@ class NodeFaults:
             step=worker.progress.step if worker.reported.attached else None,
             detect_ms=max(0, now_ms() - at_ms),
             on_way_back=self._restored is not None and not worker.reported.stepped,
-            in_set_up=status > 0 and is_in_set_up,
-            after_loop=worker.has_left_loop,
+            in_set_up=status > 0 and is_in_set_up and not is_after_loop,
+            after_loop=worker.has_left_loop or is_after_loop,
             cold_start_ms=self.note_cold_start(),
         )
         self.add(self._memory.explained(worker, cause), at_ms, weight=finding.weight)

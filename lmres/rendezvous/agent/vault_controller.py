@@ -24,7 +24,7 @@ from lmres.gemini.protocol.inventory import Copy, Doubt, Holdings, Key, topology
 from lmres.gemini.protocol.limits import write_limit_s
 from lmres.gemini.protocol.messages import Prepare, Rescue, SaveSnapshots
 from lmres.gemini.protocol.pace import IntervalChoice, waiting_share
-from lmres.link.settings import ResumeSettings
+from lmres.link.settings import OWN_CHECKPOINT_MOVED_DATA, ResumeSettings
 from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.agent.vault_supervisor import (
     VaultSupervisor,
@@ -505,6 +505,7 @@ def worker_settings(context: AgentContext, plan: Plan) -> ResumeSettings:
     checkpoint, durable = context.policy.checkpoint, context.policy.checkpoint.durable
     interval, resume = checkpoint.interval_steps, context.policy.workers.resume
     repeats_difference = plan.failure_class == "silent_corruption" and not context.is_replica
+    exception = plan.cause.exception if plan.cause is not None else None
     return ResumeSettings(
         vault=str(context.state_dir / SOCKET_NAME),
         run_id=context.vault_name(plan.group),
@@ -529,6 +530,7 @@ def worker_settings(context: AgentContext, plan: Plan) -> ResumeSettings:
         direct=plan.fallback.direct,
         distrusts_log=(traits_of(plan.failure_class).voids_state and not plan.rehearsal)
         or plan.repeats_abandoned_steps,
+        hides_own_checkpoints=exception is not None and OWN_CHECKPOINT_MOVED_DATA in exception.message,
         has_set_up_failed=plan.cause is not None and plan.cause.in_set_up and plan.cause.exception is not None,
         is_rehearsal=bool(plan.rehearsal),
         is_new_job=plan.is_new_job,

@@ -315,8 +315,7 @@ class WorkerGroup:
         def is_printing(worker: WorkerProcess) -> bool:
             return worker.reported.failed and not worker.reported.holding and worker.exit_status() is None
 
-        config = self._context.agent.view.config
-        if self.succeeded == self.generation and config is not None and config.is_of_prefix:
+        if self.succeeded == self.generation and self._context.is_of_prefix:
             # As under the plain command, an upload or an evaluation may go on in the background.
             return StopReport(stopped=tuple(worker.pid for worker in workers), killed=(), unkillable=())
         let_saves_end()

@@ -95,7 +95,7 @@ def stop_workers(
 
 
 def _terminate(workers: Sequence[WorkerProcess], members: Sequence[Process], readers: set[int], number: int) -> None:
-    training = {worker.training_pid for worker in workers}
+    training = {worker.attached.pid for worker in workers if worker.attached is not None}
     groups = set()
     with_reader = {process.group for process in members if process.pid in readers}
     for worker in workers:

@@ -101,6 +101,9 @@ class Sources:
         count = then.taken - made - (round(rate * (own_step - then.since)) if is_moved else 0)
         return count, (is_moved or mine is None) and rate != round(rate)
 
+    def is_counted(self, source: object) -> bool:
+        return id(source) in self._counted
+
     def begins_otherwise(self, source: object, then: SourceCount) -> bool:
         """Return whether this source has given another first batch than the captured one, as if a clock shuffled it."""
         mine = self._counted.get(id(source))

@@ -1,9 +1,10 @@
 """Complete the output of a program that writes to another place after a restart.
 
 Many programs name their folder by the time or by the next free number, and a new job may get another ``--out``. The new
-places show in the texts that the two set-ups have made, in the files that they have left open, and in the environment
-variables that the program names. What the loop has written to the old place is copied to the new one before the loop
-goes on, and logs get their earlier lines. The old files are only read.
+places show in the texts that the two set-ups have made, in the files that they have left open, in their working
+directories, and in the environment variables that the program names. What the loop has written to the old place is
+copied to the new one before the loop goes on, and logs get their earlier lines.
+The old files are only read.
 
 1. Only what was written while a loop ran is copied, and not into a folder that had files before the run, such as
    other data.
@@ -39,6 +40,7 @@ from lmres.system.log_output import say
 LOOP_BEGAN = "time at which the loop first began"
 SET_UPS = "times of the later set-ups"
 ENVIRONMENT = "paths in the environment"
+WORKING_FOLDERS = "working directories at the start and in the loop"
 FOLDERS = "folders that the loop has made"
 """Keys of ``learned``."""
 _LOGS = (".log", ".txt", ".csv", ".jsonl")
@@ -65,8 +67,15 @@ def note_loop(engine: Memory) -> None:
         for name, value in os.environ.items()
         if name in named and os.path.lexists(os.path.dirname(value.rstrip("/")).rstrip("/") or value)  # noqa: PTH120
     }
+    engine.learned[WORKING_FOLDERS] = _working_folders()
     if engine.lost_times:
         engine.learned[SET_UPS] = [*engine.learned.get(SET_UPS, ()), (engine.lost_times[-1][1], now)][-MAX_SET_UPS:]
+
+
+def _working_folders() -> list[str]:
+    present = os.path.realpath("/proc/self/cwd")
+    worker = agent_link.current()
+    return [present if worker is None else worker.start_folder, present]
 
 
 def coming_folders(graph: Graph) -> list[str]:
@@ -111,6 +120,10 @@ def renames(engine: Memory, names: Mapping[str, str], known: Collection[str] = (
     """Return those pairs of an old and a new text that name a new place, the longest first. ``known``: new places that
     another rank may be filling already."""
     paths = {old: os.environ.get(name, old) for name, old in engine.learned.get(ENVIRONMENT, {}).items()}
+    start, present = _working_folders()
+    earlier_start, earlier = engine.learned.get(WORKING_FOLDERS, (start, present))
+    if start == earlier_start:  # the program itself has changed into another folder, as Hydra does
+        paths[earlier] = present
     names = {**{old: new for old, new in paths.items() if old != new}, **names}
     found = [(old, new) for old, new in names.items() if len(old) >= MIN_NAME and new]
     found = [(old, new) for old, new in found if new in known or not _was_used(engine, new)]
