@@ -1,5 +1,7 @@
 """A run that lmres itself ends says so, and its exit code does not blame the program."""
 
+import os
+import signal
 from pathlib import Path
 
 import pytest
@@ -30,6 +32,17 @@ def test_a_run_goes_on_without_the_part_that_has_a_bug(tmp_path: Path) -> None:
         node = agents.start("a")
         assert node.wait_exit() == 0, node.log
         assert "lmres failed" in node.events("fault_detected")[0]["detail"]
+
+
+def test_an_exception_that_a_resume_causes_is_not_blamed_on_the_program(tmp_path):
+    with running(tmp_path, "refuses_resume.py", nnodes="1:1") as run:
+        node = run.cluster.start("a")
+        node.wait_event("checkpoint_captured")
+        os.kill(node.worker_pids(1)[0], signal.SIGKILL)
+        fault = node.wait_event("fault_detected", generation=2)
+        assert fault["failure_class"] == "unknown"
+        assert "lmres could not resume" in fault["detail"]
+        assert "_Nothing" not in node.log
 
 
 def test_a_name_that_torch_lacks_costs_only_the_protection(tmp_path: Path) -> None:

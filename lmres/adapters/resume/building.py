@@ -98,6 +98,9 @@ class Builder:
 
     def agree(self, fresh: Walk) -> bool:
         """Return False if a rank has a reason against rounds. All ranks call it, with the walk after their set-up."""
+        has_parameters = any(issubclass(type(each), torch.nn.Parameter) for each in fresh.objects)
+        if not (has_parameters or self._engine.objects.optimizers) and len(self._captured.route.running) > 1:
+            self._has_own_model = True  # that of the first fold or trial, which the earlier baseline has
         room, numpy = KEPT_BYTES, sys.modules.get("numpy")
         for each in fresh.objects:  # before any rank begins a round, since ranks may share a mapped file
             if numpy and type(each) in (numpy.ndarray, numpy.memmap) and each.flags.writeable and each.nbytes <= room:
@@ -408,9 +411,14 @@ class RoundRunner:
             for slot in slots[:-1] if is_asking else slots:  # a running instruction has taken the last one
                 if operator.length_hint(frames.on_stack(each, slot), FEW_ITEMS + 1) > FEW_ITEMS:
                     frames.put_on_stack(each, slot, iter(()))
-            if self._engine.rounds.count:  # before the first step, such a loop may collect the data for that step
+            if not _collects_data(each.f_code):
                 for loop in (loop for loop in loops[outer:] if loop.target is None):
                     self._seeker.end_loop(each, loop)
+
+
+def _collects_data(code: CodeType) -> bool:
+    """Return whether a function seems to fill a buffer for the next step, which may refuse one that is not full."""
+    return any("buffer" in name or "rollout" in name for name in (*code.co_varnames, *code.co_names))
 
 
 def _head_line(frame: FrameType, loop: SourceLoop) -> int:

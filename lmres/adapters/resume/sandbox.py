@@ -4,7 +4,7 @@ From the first loop until the arrival, the first round, the head of an outer loo
 training run again.
 
 1. A file that exists is not replaced or appended to. The program writes to a scratch file instead. If it still has that
-   open at the arrival, it goes on at the end of the real one. In the set-up this holds for files that the loop has
+   open at the arrival, it goes on in the real one (``scratch``). In the set-up this holds for files that the loop has
    written, such as a log that is opened with ``w``. Without a route to follow, all before the first forward is set-up.
 2. Whatever else would change a file, start a command or send something is *refused*: an exception ends the program's
    call that has led there. That call returns ``NOTHING``, and the program goes on behind it. To catch the exception,

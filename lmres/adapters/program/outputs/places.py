@@ -74,8 +74,7 @@ def note_loop(engine: Memory) -> None:
 
 def _working_folders() -> list[str]:
     present = os.path.realpath("/proc/self/cwd")
-    worker = agent_link.current()
-    return [present if worker is None else worker.start_folder, present]
+    return [getattr(agent_link.current(), "start_folder", present), present]
 
 
 def coming_folders(graph: Graph) -> list[str]:
