@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from tests.contract.resume_kit import Nursery, Start, Trial
+from tests.corpus.row import PROGRAMS as CORPUS
 
 
 def test_gradients_that_the_loop_drops_first_are_not_stored(program: Start, tmp_path: Path) -> None:
@@ -58,6 +59,15 @@ def test_an_adapter_that_fails_in_the_restore_costs_only_exactness(program: Star
     trial.recorded(5, adapter="own_adapters:FailsLater")
     level, reason = trial.resumed(5, adapter="own_adapters:FailsLater").level
     assert level == "state" and "no such layer" in reason
+
+
+def test_an_attempt_that_cannot_create_an_object_of_the_loop_makes_no_step(program):
+    trial = program(str(CORPUS / "late_objects.py"), "local_class")
+    trial.recorded(20)
+    without_rerun = trial.resumed(20, settings={"failures": 2, "direct": True})
+    ((_, message, _),) = without_rerun.noted("failure")
+    assert "average" in message and "could not be created again" in message
+    assert "step" not in without_rerun.out[0]
 
 
 def test_a_program_that_needs_old_graphs_at_every_step_is_not_protected(program: Start) -> None:

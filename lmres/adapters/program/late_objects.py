@@ -6,9 +6,10 @@ object by rerunning the iteration that created it (``structure``), and then writ
 """
 
 import sys
-import types
+from collections.abc import Collection
 
 from lmres.adapters.variables import names, views
+from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.nodes import GraphNode, Kind
 from lmres.adapters.variables.walk import Walk
 
@@ -43,8 +44,14 @@ class LateObjects:
             return False
         if module not in self._modules_of_setup:
             return True
-        if type(value) is types.FunctionType:
-            return "<" in name and views.CODE not in node.names
         if node.data == views.NAMED:
-            return "<locals>" in name
+            return views.CODE not in node.names and names.find_callable(node.label) is MISSING
         return names.find(node.label) is not type(value) or hasattr(type(value), "__del__")
+
+
+def can_be_built(node: GraphNode, libraries: Collection[str]) -> bool:
+    """Return whether this process has what it needs to build a captured object. ``libraries``: as in ``names``."""
+    if node.data == views.NAMED:
+        return names.find_callable(node.label, libraries) is not MISSING
+    kind = names.find_class(node.label)
+    return node.kind in (Kind.OBJECT, Kind.TUPLE) and kind is not MISSING and not hasattr(kind, "__del__")

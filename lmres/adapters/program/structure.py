@@ -18,10 +18,11 @@ import torch
 
 from lmres.adapters.capture.program import class_name, walk
 from lmres.adapters.program.engine import ProgramEngine
-from lmres.adapters.program.late_objects import LateObjects
+from lmres.adapters.program.late_objects import LateObjects, can_be_built
 from lmres.adapters.program.route import Route
 from lmres.adapters.variables import late_hooks, nodes
-from lmres.adapters.variables.names import REPORTERS
+from lmres.adapters.variables.names import REPORTERS, forget_classes, libraries_of
+from lmres.adapters.variables.views import NAMED
 from lmres.adapters.variables.walk import Walk
 
 BUILDING = "rounds that have changed the structure"
@@ -153,9 +154,11 @@ def late_labels(changes: Sequence[StructureChange]) -> set[str]:
 
 
 def lacks_objects(changes: Sequence[StructureChange], captured: nodes.Graph, present: nodes.Graph) -> bool:
-    """Return whether a captured graph has a kind of ``late_objects`` that this process has not created yet."""
+    """Return whether a captured graph has a kind of ``late_objects`` that this process neither has nor can build."""
     lacking = late_labels(changes).difference(node.label for node in present)
-    return any(node.label in lacking for node in captured)
+    forget_classes()
+    libraries = libraries_of(node.label for node in present if node.first is not None and node.data != NAMED)
+    return any(node.label in lacking and not can_be_built(node, libraries) for node in captured)
 
 
 def _describe(part: torch.nn.Module | torch.optim.Optimizer) -> str:
