@@ -100,7 +100,7 @@ class ForwardPatch:
 
     def _is_optimized(self, module: torch.nn.Module) -> bool:
         """Return whether a module has trainable parameters that an optimizer holds, itself or as master copies."""
-        trained = {id(each) for each in module.parameters() if _is_trained(each) and each.is_leaf}
+        trained = {id(each) for each in module.parameters() if _is_trained(each)}
         if not trained or not self._engine.roots:
             return bool(trained)
         return not trained.isdisjoint(map(id, self._engine.objects.parameters(())))

@@ -95,7 +95,7 @@ class Tensors:
         else:
             holds = ValueSource.STORED
             self._stored.append((node, tensor))
-        grad = 2 if tensor.grad_fn is not None else int(tensor.requires_grad)
+        grad = 2 if _has_graph(tensor) else int(tensor.requires_grad)
         is_parameter, is_sharded = isinstance(tensor, torch.nn.Parameter), hasattr(type(tensor), "device_mesh")
         shape = [] if isinstance(tensor, torch.nn.parameter.UninitializedTensorMixin) else list(tensor.shape)
         device = "cuda" if tensor.is_cuda else "cpu"
@@ -197,6 +197,13 @@ class Tensors:
         if self._guesses is None:
             stack_into(made, rows)
         return made
+
+
+def _has_graph(tensor: torch.Tensor) -> bool:
+    try:
+        return tensor.grad_fn is not None
+    except RuntimeError:  # an output of ``split`` whose base has changed since, as FSDP keeps them
+        return True
 
 
 def _is_thin_subclass(tensor: torch.Tensor) -> bool:

@@ -630,3 +630,13 @@ def test_a_long_log_needs_no_node_for_each_entry() -> None:
     later = Program({"log": []})
     assert not later.restore(earlier.capture())
     assert later.held == earlier.held
+
+
+def test_a_stale_view_of_a_flat_parameter_can_be_walked():
+    def step(held):
+        held["views"] = [each.view(1, 2) for each in held["flat"].split(2)]
+        with torch.no_grad():
+            held["flat"] += 1
+
+    then, now, _ = carry(lambda: {"flat": torch.zeros(4, requires_grad=True)}, step)
+    assert now["flat"].tolist() == then["flat"].tolist() == [1.0] * 4
