@@ -183,7 +183,9 @@ def _wait_may_be_over(graph: WaitGraph, found: Localized) -> bool:
             is_beyond = (
                 entered > group.entered[n] or (group.is_waiting(n) and left >= group.entered[n]) for n in behind
             )
-            if any(map(group.is_waiting, ahead)) or any(is_beyond):
+            step = max(graph.ranks[n].observation.step for n in ahead)
+            has_finished_step = (entered == group.entered[n] and step > graph.ranks[n].observation.step for n in behind)
+            if any(map(group.is_waiting, ahead)) or any(is_beyond) or any(has_finished_step):
                 return True
     return False
 

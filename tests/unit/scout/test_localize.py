@@ -573,3 +573,10 @@ def test_a_rank_of_a_replica_that_works_excuses_one_that_may_wait_for_it() -> No
 def test_a_rank_that_waits_for_other_replicas_excuses_its_shards() -> None:
     polling = worker(2, group(9, ranks=(2, 3)), phase="collective", quiet_ms=10)
     assert localize(sights(polling, worker(3, group(10, 9, ranks=(2, 3)))), is_replica=True).excused
+
+
+@pytest.mark.parametrize(("quiet_ms", "is_excused"), [(14, True), (10**7, False)])
+def test_a_wait_may_be_over_if_the_other_rank_has_just_finished_that_step(quiet_ms, is_excused):
+    observed_earlier = worker(0, group(18, 0, ranks=(0, 1)), phase="backward", step=12)
+    observed_later = worker(1, group(18, 0, ranks=(0, 1)), phase="user", step=13, quiet_ms=quiet_ms)
+    assert localize(sights(observed_earlier, observed_later)).excused == is_excused
