@@ -145,7 +145,7 @@ class Sandbox:
         for module, (name, position) in _WRITERS.items():
             wrap = functools.partial(self._wrap_writer, name, position)
             when_imported(module, wrap, "the setup may overwrite a checkpoint that the loop has written")
-        for traced in (Sandbox._guarded, Sandbox._on_audit, Sandbox._on_profile):
+        for traced in (Sandbox._guarded, Sandbox._exempted, Sandbox._on_audit, Sandbox._on_profile):
             untraced(traced.__code__)
         sys.addaudithook(functools.partial(Sandbox._on_audit, self))
 
@@ -436,6 +436,15 @@ class Sandbox:
         """If the frame is about to make a call, let a refusal end only that call."""
         if self.is_guarding:
             wrap_call(frame, self._guarded)
+
+    def exempt_call(self, frame: FrameType, event: str) -> None:
+        """If the frame is about to make a call, run that call outside the sandbox and untraced, like a forward."""
+        if event == "opcode":
+            wrap_call(frame, self._exempted)
+
+    def _exempted(self, called: Callable[..., object], /, *args: object, **kwargs: object) -> object:
+        with self._engine.ours:
+            return called(*args, **kwargs)
 
     def _guarded(self, called: Callable[..., object], /, *args: object, **kwargs: object) -> object:
         before = self.excuses

@@ -31,6 +31,8 @@ from lmres.adapters.variables.scopes import module_of
 MAX_GUARDED = 5000
 """So many instructions of a function beside the route are traced, for the sandbox. Its callers stay guarded."""
 _WATCHED = Sandbox.WATCHED | UnreadTensors.WATCHED
+_COMPUTE_ONLY = frozenset({"_no_grad_wrapper", "_propagate_op_sharding_dispatch_slow_path"})
+"""Functions of torch that run much Python code without outside effects: gradient clipping, and DTensor's planning."""
 
 
 class Stops(Protocol):
@@ -176,6 +178,8 @@ class Seeker:
         if self._untraced.is_import(frame):
             return self._untraced.at_import_event, True
         name = frame.f_code.co_name
+        if name in _COMPUTE_ONLY and self.is_running and module_of(frame).startswith("torch."):
+            return self._sandbox.exempt_call, True
         if name in self._sandbox.WATCHED:
             self._sandbox.at_call(frame)
         if name in UnreadTensors.WATCHED and self._unread is not None:
