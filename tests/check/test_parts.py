@@ -39,7 +39,7 @@ def test_the_simulated_device_knows_the_pinned_torch() -> None:
 
 def test_only_tests_of_the_simulated_device_are_skipped_without_it(monkeypatch: pytest.MonkeyPatch) -> None:
     reason = needs.BUILDS["why_unknown"](needs.BUILDS["KNOWN_TORCH"][0], is_for_gpus=True)
-    monkeypatch.setattr(needs, "_why_no_device", lambda: reason)
+    monkeypatch.setattr(needs, "why_no_device", lambda: reason)
     monkeypatch.delenv("REAL_GPUS", raising=False)
     tests = ("device/test_new.py::test_new", "e2e/test_device_new.py::test_new", "e2e/test_new.py::test_new")
     assert reason and [needs.why_skipped(test) for test in tests] == [reason, reason, ""]

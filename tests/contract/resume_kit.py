@@ -302,10 +302,29 @@ def _run(job: dict[str, Any]) -> list[int]:
         if child == 0:
             os._exit(_life_of_rank(job, rank, port))
         children.append(child)
+    if "FAKECUDA_SEED" in job["env"]:
+        _end_peers_of_failed_rank(children)
     codes = [os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) for child in children]
     os.kill(host, signal.SIGKILL)
     os.waitpid(host, 0)
     return codes
+
+
+def _end_peers_of_failed_rank(children: Sequence[int]) -> None:
+    """Wait for the ranks, and kill the others soon after one has failed, as an agent does. With NCCL they would hang.
+
+    The alarm of each rank limits the wait.
+    """
+    while True:
+        ends = [os.waitid(os.P_PID, child, os.WEXITED | os.WNOHANG | os.WNOWAIT) for child in children]
+        if all(ends):
+            return
+        if any(end and end.si_status for end in ends):
+            break
+        time.sleep(0.02)
+    time.sleep(0.5)  # they may be about to report the same error
+    for child in children:
+        os.kill(child, signal.SIGKILL)
 
 
 def _store() -> tuple[int, int]:
@@ -449,6 +468,8 @@ def _attach(job: dict[str, Any], rank: int) -> Any:
         attachment = build(settings, vault, restored, report, lambda step: None, on_failure=fail)
     except LmresError as error:
         fail(error)
+    if "FAKECUDA_SEED" in os.environ:  # a host that runs ahead skips captures, so they do not show the last step
+        atexit.register(lambda: note("last_step")(attachment.engine.steps))
     if watched == "second":
         _watch(note("watch"))
 

@@ -10,11 +10,13 @@ import json
 import multiprocessing
 import os
 import sys
+from collections import Counter
 from collections.abc import Iterator, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
+from urllib.parse import quote
 
 from lmres.drill.cluster import exit_on_signals
 from tests.corpus.bench import Bench
@@ -31,7 +33,7 @@ def parse() -> argparse.Namespace:
     add("patterns", nargs="*", help="a whole name, a part of names, or a pattern such as 'failing/*' (default: all)")
     add("--without", action="append", default=[], metavar="PATTERN", help="leave out these rows")
     add("--list", action="store_true", help="print the rows and what is expected of them")
-    add("--steps", type=int, default=0, metavar="N", help="try N steps of each row, or N runs under an agent")
+    add("--steps", type=int, metavar="N", help="try N steps of each row, or N runs under an agent")
     add(
         "--at", type=int, action="append", default=[], metavar="STEP", help="resume from it; under an agent, kill there"
     )
@@ -39,7 +41,14 @@ def parse() -> argparse.Namespace:
     add("--keep", type=Path, metavar="FOLDER", help="keep the folders of the runs there")
     add("--jobs", type=int, default=1, metavar="N", help="rows at a time")
     add("--json", type=Path, metavar="FILE", help="write all attempts to this file")
+    add("--device", action="store_true", help="run on the simulated GPU, by default with one failure for each row")
+    add("--seed", type=int, metavar="N", help="the seed of the simulated GPU's timing and noise (default: 1)")
+    add("--results", type=Path, metavar="FOLDER", help="keep results and clean runs there; skip rows that were right")
     args = parser.parse_args()
+    if not args.device and (args.seed is not None or args.results):
+        parser.error("--seed and --results need --device")
+    if args.steps is None:
+        args.steps = 1 if args.device and not args.at else 0
     for pattern in (*args.patterns, *args.without):
         if not matching([pattern]):
             parser.error(f"no row matches {pattern!r}; --list prints their names")
@@ -53,16 +62,16 @@ def matching(patterns: Sequence[str]) -> set[str]:
     return found
 
 
-def work(waiting: Any, done: Any, given: dict[str, Any]) -> None:
+def work(waiting: Any, done: Any, cache: Path | None, given: dict[str, Any]) -> None:
     exit_on_signals()
-    with Bench() as bench:
+    with Bench(cache) as bench:
         while (row := waiting.get(timeout=ROW_S)) is not None:
             done.put(run(bench, row, **given))
 
 
-def results(rows: Sequence[Row], jobs: int, **given: Any) -> Iterator[Result]:
+def results(rows: Sequence[Row], jobs: int, cache: Path | None, **given: Any) -> Iterator[Result]:
     if jobs <= 1:
-        with Bench() as bench:
+        with Bench(cache) as bench:
             yield from (run(bench, row, **given) for row in rows)
         return
     context = multiprocessing.get_context("spawn")
@@ -72,7 +81,7 @@ def results(rows: Sequence[Row], jobs: int, **given: Any) -> Iterator[Result]:
         waiting.put(row)
     from tests.corpus.__main__ import work  # a spawned process finds it only under this name
 
-    workers = [context.Process(target=work, args=(waiting, done, given)) for _ in range(jobs)]
+    workers = [context.Process(target=work, args=(waiting, done, cache, given)) for _ in range(jobs)]
     for worker in workers:
         worker.start()
     try:
@@ -104,10 +113,40 @@ def as_json(result: Result) -> dict[str, Any]:
     }
 
 
+def result_file(folder: Path, row: Row) -> Path:
+    return folder / f"seed-{row.device_seed}" / f"{quote(row.name, safe=' ')}.json"
+
+
+def earlier_results(folder: Path, rows: Sequence[Row]) -> dict[str, dict[str, Any]]:
+    """Return the saved results of the rows that have run and were right, by name."""
+    files = (result_file(folder, row) for row in rows)
+    saved = (json.loads(file.read_text()) for file in files if file.exists())
+    return {each["name"]: each for each in saved if each["right"] and not each["skipped"]}
+
+
+def save_result(folder: Path, result: Result) -> None:
+    file = result_file(folder, result.row)
+    file.parent.mkdir(exist_ok=True)
+    unfinished = file.with_suffix(".new")
+    unfinished.write_text(json.dumps(as_json(result), indent=1))
+    unfinished.replace(file)
+
+
+def print_summary(found: Sequence[dict[str, Any]], *, on_device: bool) -> None:
+    skipped = Counter(each["skipped"] for each in found if each["skipped"])
+    for reason, count in skipped.most_common():
+        print(f"{count} skipped: {reason}")
+    equal = f"{sum(each['bitwise'] for each in found)} {'within the noise' if on_device else 'bitwise'}"
+    wrong = sum(not each["right"] for each in found)
+    print(f"{len(found)} rows: {equal}, {wrong} worse than expected, {skipped.total()} skipped")
+
+
 def main() -> int:
     args = parse()
     names = matching(args.patterns or ["*"]) - matching(args.without)
     rows = [row for row in ROWS if row.name in names]
+    if args.device:
+        rows = [replace(row, device_seed=str(1 if args.seed is None else args.seed)) for row in rows]
     if args.list:
         print("\n".join(f"{row.expected:13}{row.name}" for row in rows))
         return 0
@@ -116,16 +155,22 @@ def main() -> int:
     if args.keep:
         args.keep.mkdir(parents=True, exist_ok=True)
     print(HEADER, flush=True)
-    found = []
-    for result in results(rows, args.jobs, count=args.steps, at=args.at, keep=args.keep and args.keep.resolve()):
-        found.append(result)
+    found: dict[str, dict[str, Any]] = {}
+    cache = None
+    if args.results:
+        cache = args.results / "clean"
+        cache.mkdir(parents=True, exist_ok=True)
+        found = earlier_results(args.results, rows)
+    rows = [row for row in rows if row.name not in found]
+    for result in results(rows, args.jobs, cache, count=args.steps, at=args.at, keep=args.keep and args.keep.resolve()):
+        found[result.row.name] = as_json(result)
         print(result.line(), *[result.details()] * bool(args.verbose and result.wrong), sep="\n", flush=True)
+        if args.results:
+            save_result(args.results, result)
         if args.json:
-            args.json.write_text(json.dumps([as_json(each) for each in found], indent=1))
-    wrong, skipped = sum(bool(each.wrong) for each in found), sum(bool(each.skipped) for each in found)
-    bitwise = sum(each.is_bitwise for each in found)
-    print(f"{len(found)} rows: {bitwise} bitwise, {wrong} worse than expected, {skipped} skipped")
-    return int(wrong > 0)
+            args.json.write_text(json.dumps(list(found.values()), indent=1))
+    print_summary(list(found.values()), on_device=args.device)
+    return int(not all(each["right"] for each in found.values()))
 
 
 if __name__ == "__main__":

@@ -26,7 +26,7 @@ IMPORTS = ("lmres.adapters.bootstrap.assemble", *[LAZY] * bool(importlib.util.fi
 
 
 class Missing(Exception):
-    """This machine lacks something that a row needs."""
+    """This machine or the simulated GPU lacks something that a row needs."""
 
 
 def python_of(row: Row) -> Path:
@@ -38,10 +38,14 @@ def python_of(row: Row) -> Path:
 
 
 class Bench(ExitStack):
-    """For one thread. It keeps one nursery at a time, so rows with the same imports should follow each other."""
+    """For one thread. It keeps one nursery at a time, so rows with the same imports should follow each other.
 
-    def __init__(self) -> None:
+    ``cache`` is a folder that keeps the clean runs on the simulated GPU, which all seeds share.
+    """
+
+    def __init__(self, cache: Path | None = None) -> None:
         super().__init__()
+        self.cache = cache
         self._nurseries = self.enter_context(ExitStack())
         self._present: dict[tuple[Path, tuple[str, ...]], Nursery] = {}
         self._posts: dict[str, list[str]] = defaultdict(list)

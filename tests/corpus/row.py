@@ -11,6 +11,8 @@ from typing import Literal
 PROGRAMS = Path(__file__).parent / "programs"
 LOST = 2
 """The steps between a capture and the failure."""
+WITH_HOST_BACKEND = {"FAKECUDA_BACKEND": "cpu:gloo,cuda:nccl"}
+"""For programs whose libraries pass host tensors to collectives. The others get only NCCL on the simulated GPU."""
 
 Expected = Literal["exact", "bitwise", "state", "continues", "refused", "unprotected"]
 """From the best to the worst; README.md explains them."""
@@ -26,7 +28,8 @@ class Row:
     differ after the restart. ``needs_files``: the program reads what it wrote, so it cannot continue in an empty
     folder. ``varies``: patterns of files that differ between two clean runs. ``is_seeded``: two clean runs end alike.
     ``imports``: the modules that its nursery imports. ``server``: the other side of its requests.
-    ``settings``: those of the worker that differ from the usual ones.
+    ``settings``: those of the worker that differ from the usual ones. ``device_seed``: run on the simulated GPU, with
+    this seed for its timing and noise.
     """
 
     group: str
@@ -47,6 +50,7 @@ class Row:
     python: Literal["", "frameworks", "libraries", "trainers"] = ""
     imports: tuple[str, ...] = ()
     server: Literal["", "http", "s3"] = ""
+    device_seed: str = ""
 
     @property
     def name(self) -> str:
@@ -61,6 +65,7 @@ class Attempt:
     ``where``: its step and its folder, for the reader. ``level``: the reported one, or ``failed``, ``refused`` or
     ``unprotected``. ``is_newer``: the program continued from its own checkpoint, which is newer than the state.
     ``effects``: one sentence for each file, table or server that got something wrong or twice.
+    On the simulated GPU, ``alarms`` has the false alarms, and ``tolerance`` the median relative tolerance of a tensor.
     """
 
     where: str
@@ -72,6 +77,8 @@ class Attempt:
     clean_steps: int = 0
     is_newer: bool = False
     effects: Sequence[str] = ()
+    alarms: Sequence[str] = ()
+    tolerance: float = 0
     stderr: str = ""
 
     @property
@@ -83,6 +90,8 @@ class Attempt:
             return expected == "refused"
         if self.level == "unprotected":
             return expected == "unprotected" and self.is_bitwise
+        if self.alarms:
+            return False
         if self.level == "own_checkpoint":
             return self.is_newer
         if self.level not in ("exact", "state"):
@@ -98,6 +107,7 @@ class Attempt:
             lines += [f"  found    {list(self.words)}", f"  expected {list(self.clean_words)}"]
         if self.steps != self.clean_steps:
             lines.append(f"  {self.steps} steps instead of {self.clean_steps}")
+        lines += [f"  false alarm: {alarm}" for alarm in self.alarms]
         return "\n".join([*lines, *(f"  {effect}" for effect in self.effects)])
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from tests.corpus.row import Row
+from tests.corpus.row import WITH_HOST_BACKEND, Row
 from tests.e2e.frameworks import IMPORTED
 
 
@@ -164,7 +164,7 @@ EFFECTS = [
     *own("effects", "best_at_the_head.py", save=11),
     *own("effects", "first_effects.py", server="http"),
     *own("effects", "clears.py", needs_files=True),
-    *own("effects", "pending_save.py", varies=["*/.metadata"], needs_files=True),
+    *own("effects", "pending_save.py", varies=["*/.metadata"], needs_files=True, env=WITH_HOST_BACKEND),
     *own("effects", "sweep.py", needs_files=True),
     *own("effects", "bucket.py", "file, buffer", server="s3"),
 ]

@@ -7,6 +7,7 @@
 
 from __future__ import annotations
 
+import pickle
 import re
 import shutil
 import tempfile
@@ -17,17 +18,25 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
+from urllib.parse import quote
 
 from lmres.drill.cluster import ClusterError
+from tests.contract import resume_kit
 from tests.contract.resume_kit import Life, Trial
+from tests.corpus import device
 from tests.corpus.bench import Bench, Missing, python_of
+from tests.corpus.device import Outcome, Reference
 from tests.corpus.effects import Left, differences, left_below, left_in
-from tests.corpus.row import LOST, PROGRAMS, Attempt, Result, Row, sample
-from tests.e2e.cluster import cluster
+from tests.corpus.row import LOST, PROGRAMS, WITH_HOST_BACKEND, Attempt, Result, Row, sample
+from tests.device.kit import ON_DEVICE, PORTING
+from tests.device.tolerance import CLEAN_SEEDS
+from tests.e2e.cluster import Node, cluster
 from tests.e2e.frameworks import BEFORE_IMPORTS, TORCHRUN
 
 LEVELS = ("exact", "state", "own_checkpoint", "start")
 STDERR_CHARS = 6000
+MOST_LOST_ON_DEVICE = 16
+"""While the copy of a snapshot waits on the device, the host runs ahead and takes no further snapshots."""
 
 
 def run(bench: Bench, row: Row, *, count: int = 0, at: Sequence[int] = (), keep: Path | None = None) -> Result:
@@ -36,6 +45,8 @@ def run(bench: Bench, row: Row, *, count: int = 0, at: Sequence[int] = (), keep:
     folder = Path(tempfile.mkdtemp(prefix="lmres-corpus-", dir=keep))
     if at:
         row = replace(row, steps=at, kills=[at])
+    elif row.device_seed:
+        row = replace(row, kills=[kills[:1] for kills in row.kills])
     attempts: list[Attempt] = []
     try:
         attempts += {"recorded": _recorded, "killed": _killed, "agents": _agents}[row.way](bench, row, folder, count)
@@ -50,11 +61,53 @@ def run(bench: Bench, row: Row, *, count: int = 0, at: Sequence[int] = (), keep:
     return Result(row=row, attempts=attempts, seconds=time.monotonic() - began)
 
 
-def _trial(bench: Bench, row: Row, folder: Path) -> Trial:
+def _command(row: Row) -> list[str]:
     name, *arguments = row.command.split()
-    program = str(PROGRAMS / name) if (PROGRAMS / name).exists() else name
-    env = {"LIFE_S": "180" if row.python else "60", **(TORCHRUN if row.python else {}), **row.env}
-    return Trial(bench.nursery(row), folder, program, *arguments, ranks=row.ranks, env=env)
+    paths = (folder / name for folder in (PROGRAMS, resume_kit.PROGRAMS, resume_kit.COMMON))
+    command = [str(next(filter(Path.exists, paths))), *arguments]
+    return [PORTING, *command] if row.device_seed else command
+
+
+def _environment(row: Row) -> dict[str, str]:
+    if not row.device_seed:
+        return dict(row.env)
+    return {**ON_DEVICE, "FAKECUDA_SEED": row.device_seed, **(WITH_HOST_BACKEND if row.python else {}), **row.env}
+
+
+def _trial(bench: Bench, row: Row, folder: Path) -> Trial:
+    env = {"LIFE_S": "180" if row.python else "60", **(TORCHRUN if row.python else {}), **_environment(row)}
+    return Trial(bench.nursery(row), folder, *_command(row), ranks=row.ranks, env=env)
+
+
+def _clean_run(bench: Bench, row: Row, folder: Path) -> Outcome:
+    trial = _trial(bench, row, folder)
+    if row.way == "recorded":
+        life = trial.live("clean", "clean")
+        return Outcome(life, _files(life))
+    place = Place(bench, row, folder / "clean")
+    return Outcome(trial.live("clean", "clean", env=place.env), place.left())
+
+
+def _reference(bench: Bench, row: Row, folder: Path) -> Reference:
+    """Run the program without lmres and without a failure. Raises Missing if the simulated GPU cannot run it."""
+    if not row.device_seed:
+        return Reference(_clean_run(bench, row, folder))
+    cached = (bench.cache or folder) / f"{quote(row.name.removeprefix('agents/'), safe=' ')}.pickle"
+    if cached.exists():
+        return pickle.loads(cached.read_bytes())
+    outcomes = []
+    for seed in CLEAN_SEEDS:
+        outcomes.append(_clean_run(bench, replace(row, device_seed=seed), folder / seed))
+        device.check_placement(outcomes[-1].life)
+    reference = Reference(*outcomes)
+    unfinished = cached.with_name(folder.name)
+    unfinished.write_bytes(pickle.dumps(reference))
+    unfinished.replace(cached)
+    return reference
+
+
+def _with_alarms(row: Row, attempt: Attempt, *lives: Life) -> Attempt:
+    return replace(attempt, alarms=device.alarms(*lives)) if row.device_seed else attempt
 
 
 def _settings(row: Row) -> dict[str, Any]:
@@ -64,6 +117,11 @@ def _settings(row: Row) -> dict[str, Any]:
 def _captured(life: Life) -> set[int]:
     """Return the steps that every rank has captured."""
     return set.intersection(*({note[1] for note in rank if note[0] == "captured"} for rank in life.notes))
+
+
+def _last_step(life: Life, default: int) -> int:
+    steps = [note[1] for note in life.noted("last_step")] or _captured(life)
+    return max(steps, default=default)
 
 
 def _retried(row: Row, resume: Callable[..., Life]) -> tuple[Life, str]:
@@ -98,18 +156,21 @@ def _continued_at(life: Life, step: int) -> int:
 
 def _recorded(bench: Bench, row: Row, folder: Path, count: int) -> Iterator[Attempt]:
     trial = _trial(bench, row, folder)
-    clean = trial.live("clean", "clean")
+    reference = _reference(bench, row, folder)
+    clean = reference.clean.life
     assert not any(clean.codes) and (all(clean.last_words) or any(clean.files)), clean.err
-    keep = sorted({step + more for step in row.steps for more in range(LOST + 1)})
+    most_lost = MOST_LOST_ON_DEVICE if row.device_seed else LOST
+    keep = sorted({step + more for step in row.steps for more in range(most_lost + 1)})
     recorded = trial.live("record", "record", keep=keep, images=folder / "images", settings=_settings(row))
     assert not any(recorded.codes), recorded.err
     clean = clean if row.is_seeded else recorded
     captured = _captured(recorded)
+    output = {"words": recorded.last_words, "clean_words": clean.last_words, "stderr": recorded.err[0][-STDERR_CHARS:]}
+    unbroken = reference.denoised(Attempt(where="without a failure", level="unprotected", **output))
     if recorded.noted("off") or not captured:
-        words = {"words": recorded.last_words, "clean_words": clean.last_words}
-        yield Attempt(where="without a failure", level="unprotected", reason=str(recorded.noted("off")), **words)
+        yield replace(unbroken, reason=str(recorded.noted("off")))
         return
-    assert recorded.last_words == clean.last_words, f"lmres changed {clean.last_words} to {recorded.last_words}"
+    assert unbroken.is_bitwise, f"lmres changed {unbroken.clean_words} to {unbroken.words}"
     wanted, last = _files(clean), max(captured)
     shutil.copytree(folder / "record", folder / "recorded")
 
@@ -125,19 +186,25 @@ def _recorded(bench: Bench, row: Row, folder: Path, count: int) -> Iterator[Atte
 
     # As a rule no step follows the last capture, so no level would be reported for it.
     steps = captured.intersection(row.steps)
+    if row.device_seed and not steps:
+        steps = set(sorted(captured.intersection(keep))[:1])
     for step in sample(row, sorted(steps - {last} or steps), count):
         later = max(captured.intersection(range(step, step + LOST + 1)))
+        if row.device_seed:
+            later = min(captured.intersection(keep, range(step + LOST, step + most_lost + 1)), default=later)
         folders: dict[int | None, str] = {later: f"files of step {later}"}
-        if wanted:  # else all folders are empty
+        if wanted and not row.device_seed:  # without files all folders are alike
             folders |= {step: f"files of step {step}"} | ({} if row.needs_files else {None: "empty folder"})
         for files, words in folders.items():
             life, remark = _retried(row, partial(resume, step, files, later=files or step))
             attempt = _attempt(life, step, f"step {step}, {words}{remark}", clean)
             if attempt.level in LEVELS:
                 lost = () if files == step else None
-                effects = differences(wanted, _files(life), lost=lost, is_whole=files is not None, varies=row.varies)
-                attempt = replace(attempt, steps=max(_captured(life), default=last), effects=effects)
-            yield replace(attempt, clean_steps=last)
+                left = reference.denoised_effects(_files(life))
+                effects = differences(wanted, left, lost=lost, is_whole=files is not None, varies=row.varies)
+                attempt = replace(attempt, steps=_last_step(life, last), effects=effects)
+            attempt = _with_alarms(row, attempt, recorded, life)
+            yield reference.denoised(replace(attempt, clean_steps=_last_step(recorded, last)))
 
 
 def _files(life: Life) -> Left:
@@ -171,16 +238,18 @@ class Clean:
 
     def __init__(self, bench: Bench, row: Row, folder: Path) -> None:
         self._row = row
-        place = Place(bench, row, folder / "clean")
-        self.life = _trial(bench, row, folder).live("clean", "clean", env=place.env)
+        self._reference = _reference(bench, row, folder)
+        self.life = self._reference.clean.life
         assert not any(self.life.codes) and all(self.life.last_words), self.life.err
         self.steps = len(_steps(row, self.life.out[-1]))
-        self._left = place.left()
+        self._left = self._reference.clean.left
 
     def compare(self, attempt: Attempt, place: Place, lost: Sequence[int], steps: int, *, is_whole: bool) -> Attempt:
+        attempt = self._reference.denoised(attempt)
         if attempt.level not in LEVELS:
             return replace(attempt, clean_steps=self.steps)
-        effects = differences(self._left, place.left(), lost=lost, is_whole=is_whole, varies=self._row.varies)
+        left = self._reference.denoised_effects(place.left())
+        effects = differences(self._left, left, lost=lost, is_whole=is_whole, varies=self._row.varies)
         return replace(attempt, steps=steps, clean_steps=self.steps, effects=effects)
 
 
@@ -206,12 +275,15 @@ def _killed(bench: Bench, row: Row, folder: Path, count: int) -> Iterator[Attemp
         here, kill = folder / f"step{wanted}", wanted + LOST
         trial, place = _trial(bench, row, here), Place(bench, row, here, [kill])
         given = {"images": here / "images", "env": place.env}
-        first = trial.live("record", "first", keep=range(kill - 8, kill + 1), settings=_settings(row), **given)
+        keep = range(1 if row.device_seed else kill - 8, kill + 1)
+        first = trial.live("record", "first", keep=keep, settings=_settings(row), **given)
         assert place.has_killed() and not first.noted("off"), (first.noted("off"), first.err)
         step = min(wanted, max(_captured(first), default=0) - 1)
+        if row.device_seed:
+            step = max(_captured(first).intersection(range(step + 1)), default=step + 1)
         if step not in _captured(first):
             continue
-        tries_empty = not row.needs_files and bool(place.left())
+        tries_empty = not row.needs_files and not row.device_seed and bool(place.left())
 
         def resume(trial: Trial, here: Path, **given: Any) -> Life:
             shutil.rmtree(here / "second", ignore_errors=True)
@@ -225,24 +297,30 @@ def _killed(bench: Bench, row: Row, folder: Path, count: int) -> Iterator[Attemp
             later = max(_captured(first).intersection(range(step, kill + 1)))
             life, remark = _retried(row, partial(resume, trial, here, step=step, later=later, env=place.env))
             attempt = _attempt(life, step, f"step {step}, killed after {kill}, {words}{remark}", clean.life)
+            attempt = _with_alarms(row, attempt, first, life)
             start, steps = _made(_steps(row, life.out[-1]), _continued_at(life, step))
             yield clean.compare(attempt, place, range(start + 1, kill + 1), steps, is_whole=is_whole)
 
 
+def _alarms_of_agent(node: Node, kills: int) -> list[str]:
+    """Return the restarts that no kill has caused, and the failures that lmres has reported of itself."""
+    plans = [each for each in node.events("plan_committed") if each["to_generation"] > 1 + kills]
+    return [*(each["reason"] for each in plans), *device.complaints(node.log)]
+
+
 def _agents(bench: Bench, row: Row, folder: Path, count: int) -> Iterator[Attempt]:
     clean = Clean(bench, row, folder)
-    name, *arguments = row.command.split()
     for kills in row.kills[: count or None]:
         where = f"killed after {' and '.join(map(str, kills))}"
         here = folder / "-".join(map(str, kills))
         place = Place(bench, row, here, kills)
         with cluster(
             here / "run",
-            program=[str(PROGRAMS / name), *arguments],
+            program=_command(row),
             nnodes="1:1",
             nproc=row.ranks,
             max_restarts=len(kills) + 2,
-            env={"STEP_S": "0.03", **row.env, **place.env},
+            env={"STEP_S": "0.03", **_environment(row), **place.env},
             python=str(python_of(row)),
             imported=(*BEFORE_IMPORTS, "torch._dynamo", *row.imports) if row.python else (),
         ) as agents:
@@ -268,6 +346,7 @@ def _agents(bench: Bench, row: Row, folder: Path, count: int) -> Iterator[Attemp
             words=words,
             clean_words=clean.life.last_words,
             is_newer=bool(own) and all(step in kills for step in own),
+            alarms=_alarms_of_agent(node, len(kills)) if row.device_seed else (),
             stderr=log[-2 * STDERR_CHARS :],
         )
         starts = [*own, *(each["resume_step"] for each in node.events("generation_started"))]

@@ -23,6 +23,8 @@ from tests.e2e.forked_workers import DEVICE_PACKAGES
 PROGRAMS = Path(__file__).parent / "programs"
 ON_DEVICE = {"PYTHONPATH": DEVICE_PACKAGES}
 """The environment in which a program finds ``fakecuda``."""
+PORTING = f"{DEVICE_PACKAGES}/fakecuda/__main__.py"
+"""The script that runs a CPU program on the device. Its arguments are the program and the program's arguments."""
 PRELUDE = "import fakecuda, torch, torch.distributed as dist\n"
 TIMEOUT_S = 120
 

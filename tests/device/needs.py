@@ -14,10 +14,10 @@ _TESTS = ("device/", "e2e/test_device_", "e2e/test_stuck.py", "e2e/test_gpu_scri
 
 def why_skipped(test: str) -> str:
     """Return why ``FILE::FUNCTION`` cannot run here; "" if it can."""
-    return _why_no_device() if test.startswith(_TESTS) and "REAL_GPUS" not in os.environ else ""
+    return why_no_device() if test.startswith(_TESTS) and "REAL_GPUS" not in os.environ else ""
 
 
 @cache
-def _why_no_device() -> str:
+def why_no_device() -> str:
     torch = runpy.run_path(str(Path(find_spec("torch").origin).with_name("version.py")))  # an import takes seconds
     return BUILDS["why_unknown"](torch["__version__"], is_for_gpus=bool(torch["cuda"] or torch["hip"]))

@@ -7,9 +7,12 @@ from pathlib import Path
 import pytest
 
 from tests.device import kit
+from tests.device.tolerance import deviations
 
 SEMANTICS, BUGS, TRAIN = (kit.PROGRAMS / f"{name}.py" for name in ("semantics", "bugs", "train"))
 CASES = re.findall(r"^def (\w+)\(\):", SEMANTICS.read_text(), re.MULTILINE)
+SEEDED = kit.PROGRAMS / "seeded.py"
+SEEDED_CASES = re.findall(r"^def (\w+)\(\):", SEEDED.read_text(), re.MULTILINE)
 
 
 @pytest.mark.parametrize("case", CASES)
@@ -64,3 +67,66 @@ def test_late_streams_do_not_change_the_result_of_a_right_program(kind: str, ran
 
 def test_fsdp_frees_its_parameters_and_saves_them(tmp_path: Path) -> None:
     kit.run_ranks(kit.PROGRAMS / "sharding.py", 2, str(tmp_path))
+
+
+@pytest.mark.parametrize("case", SEEDED_CASES)
+def test_seeded_timing_and_noise(case: str) -> None:
+    kit.run(SEEDED, case, env={"FAKECUDA_SEED": "1"})
+
+
+def test_the_noise_repeats_with_its_seed_and_differs_between_processes() -> None:
+    def output(**env: str) -> str:
+        program = "torch.manual_seed(0); print(torch.nn.Linear(8, 64).cuda()(torch.ones(1, 8).cuda()).tolist())"
+        return kit.run(program, env={"FAKECUDA_SEED": "1", **env}).stdout
+
+    first, exact = output(), output(FAKECUDA_SEED="")
+    assert (output(), output(FAKECUDA_NOISE="0")) == (first, exact)
+    assert len({first, exact, output(FAKECUDA_SEED="2"), output(RANK="1"), output(LMRES_GENERATION="2")}) == 5
+
+
+def test_replicas_stay_identical_under_noise() -> None:
+    program = """
+        dist.init_process_group("nccl")
+        model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 8).cuda())
+        optimizer = torch.optim.AdamW(model.parameters())
+        for _ in range(3):
+            model(torch.randn(4, 8, device="cuda")).square().sum().backward()
+            torch.nn.utils.clip_grad_norm_(model.parameters(), 0.1)
+            optimizer.step()
+        print(model.module.weight.tolist())
+    """
+    first, second = kit.run_ranks(program, 2, env={"FAKECUDA_SEED": "1"})
+    assert first.stdout == second.stdout
+
+
+def test_a_cpu_program_is_ported_but_the_calls_of_lmres_are_not() -> None:
+    program = """
+        from fakecuda import porting
+        porting.install()
+        dist.init_process_group("gloo")
+        model, batch = torch.nn.BatchNorm1d(4).to("cpu"), torch.ones(2, 4)
+        dist.all_reduce(batch)
+        torch.nn.functional.mse_loss(model(batch), batch).backward()
+        print(dist.get_backend(), batch.device, model.running_mean.device, model.bias.grad.numpy())
+        eval("weight + batch", {"__name__": "lmres.planted", "weight": model.weight, "batch": batch})
+    """
+    (done,) = kit.run_ranks(program, 1, check=False)
+    assert done.stdout == "nccl cpu cuda:0 [-0.5 -0.5 -0.5 -0.5]\n", done.stderr
+    assert "on the same device" in done.stderr and "1 forwards on the device, 0 on the host" in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("found", "is_near"),
+    [
+        ("<cuda:1.0,0.502> 20 0.25001 cccccccc", True),
+        ("<cuda:1.0,0.51> 20 0.25 aaaaaaaa", False),
+        ("<cuda:nan,nan> 20 0.25 aaaaaaaa", False),
+        ("<cpu:1.0,0.5> 20 0.25 aaaaaaaa", False),
+        ("<cuda:1.0,0.5> 21 0.25 aaaaaaaa", False),
+        ("<cuda:1.0,0.5> 20 0.26 aaaaaaaa", False),
+    ],
+    ids=["noise", "weights", "nan", "device", "steps", "loss"],
+)
+def test_only_noise_is_tolerated(found: str, is_near: bool) -> None:
+    clean, control = "<cuda:1.0,0.5> 20 0.25 aaaaaaaa", "<cuda:1.0,0.5001> 20 0.25 bbbbbbbb"
+    assert bool(deviations(found, clean, control)) != is_near

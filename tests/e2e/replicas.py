@@ -101,12 +101,14 @@ def training(
     program: str = "quorum_ddp.py",
     policy: str = "",
     pause_s: float = 0.03,
+    launcher: tuple[str, ...] = (),
     **settings: Any,
 ) -> Iterator[Run]:
-    """Start these agents. ``pause_s``: after each step, so that the program leaves the cores to what it waits for."""
+    """Start these agents. ``pause_s``: after each step, so that the program leaves the cores to what it waits for.
+    ``launcher``: a script that runs the program."""
     notes = folder / "notes"
     notes.mkdir(parents=True, exist_ok=True)
-    command = (str(PROGRAMS / program), str(notes), str(pause_s))
+    command = (*launcher, str(PROGRAMS / program), str(notes), str(pause_s))
     with cluster(
         folder / "run", program=command, nnodes=nnodes, nproc=nproc, policy=f"mode: quorum\n{policy}", **settings
     ) as agents:

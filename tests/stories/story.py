@@ -12,12 +12,15 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 from lmres.gemini.files.layout import scan
 from lmres.gemini.protocol.inventory import complete_in_files
 from lmres.observer.client import Observer, RunAddress
 from lmres.observer.status import status_of
 from lmres.rendezvous.protocol.records import VaultSummary
+from tests.device.kit import PORTING
+from tests.device.tolerance import CLEAN_SEEDS, deviations
 from tests.e2e.cluster import Node, wait_until
 from tests.e2e.running import Run, clean_end, ends, running
 
@@ -111,8 +114,29 @@ class Story(Run):
         assert {node.wait_exit() for node in self.cluster.nodes.values()} <= {0, -signal.SIGKILL}
         assert self.generation() == self.now
         steps = ends(self.folder)[0].split()[4]
-        assert ends(self.folder) == clean_end((*self.reference, steps), self.ranks, imported=self.cluster.imported)
+        program = (*self.reference, steps)
+        if launcher():
+            self._assert_within_noise(program)
+        else:
+            assert ends(self.folder) == clean_end(program, self.ranks, imported=self.cluster.imported)
         self.cluster.assert_nothing_left(within_s=15)
+
+    def _assert_within_noise(self, program: tuple[str, ...]) -> None:
+        clean_runs = []
+        for seed in CLEAN_SEEDS:
+            with mock.patch.dict(os.environ, FAKECUDA_SEED=seed):  # the cache of clean runs does not know the seed
+                clean_runs.append(clean_end.__wrapped__(program, self.ranks, imported=self.cluster.imported))
+        clean, control = clean_runs
+        found = ends(self.folder)
+        for rank in range(self.ranks):
+            assert found[rank].startswith(f"FINAL rank {rank} <cuda:"), "the model is on the device"
+            wrong = deviations(found[rank], clean[rank], control[rank])
+            assert not wrong, wrong
+
+
+def launcher() -> tuple[str, ...]:
+    """Return what precedes the program in its command: on the simulated GPU, the script that ports it."""
+    return (PORTING,) if "FAKECUDA_SEED" in os.environ else ()
 
 
 def _safe_step(state: VaultSummary | None) -> int:
@@ -121,5 +145,6 @@ def _safe_step(state: VaultSummary | None) -> int:
 
 @contextmanager
 def story(folder: Path, layout: str = "ddp", **settings: Any) -> Iterator[Story]:
-    with running(folder, PROGRAM, layout, **{"max_restarts": 9, "imported": (PROMPT_STATUS,), **settings}) as run:
+    settings = {"max_restarts": 9, "imported": (PROMPT_STATUS,), **settings}
+    with running(folder, *launcher(), PROGRAM, layout, **settings) as run:
         yield Story(run.cluster, run.reference, run.folder)

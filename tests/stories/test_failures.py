@@ -3,6 +3,7 @@
 import signal
 
 import psutil
+import pytest
 
 from lmres.observer.client import Observer, RunAddress
 from tests.e2e.cluster import wait_until
@@ -10,9 +11,10 @@ from tests.e2e.commands import incidents_in_files, lmres
 from tests.e2e.corruption import corruptions
 from tests.messages import mentions
 from tests.processes import gone
-from tests.stories.story import story
+from tests.stories.story import launcher, story
 
 
+@pytest.mark.usefixtures("each_device")
 def test_a_worker_is_killed_then_raises_and_then_a_node_is_lost(tmp_path):
     """Agents and workers start as a user's do, and the policy is the default one."""
     with story(tmp_path, is_forked=False, policy="checkpoint: {interval_steps: auto}\n", env={"STEP_S": "0.15"}) as run:
@@ -24,7 +26,9 @@ def test_a_worker_is_killed_then_raises_and_then_a_node_is_lost(tmp_path):
         assert (plan["action"], plan["charged"]) == ("restart", ["b"])
         assert run.cause()["suspects"] == [{"node_id": "b", "rank": 1}]
         assert {each["source"] for each in run.cluster.all_events("checkpoint_restored")} == {"local"}
-        assert [line for line in b.log_lines() if " starts " in line] == ["rank 1 starts cold", "rank 1 starts warm"]
+        if not launcher():  # it imports torch before the program does
+            starts = [line for line in b.log_lines() if " starts " in line]
+            assert starts == ["rank 1 starts cold", "rank 1 starts warm"]
 
         run.plant("0 raises")
         plan = run.recovers("user_exception", "ab")
@@ -44,6 +48,7 @@ def test_a_worker_is_killed_then_raises_and_then_a_node_is_lost(tmp_path):
         assert [each[:2] for each in incidents_in_files(run.cluster)] == [("recovered", "exact")] * 3
 
 
+@pytest.mark.usefixtures("each_device")
 def test_a_rank_hangs_another_is_frozen_and_then_an_agent(tmp_path):
     policy = "detection: {hang_timeout_s: 3}\nheartbeat: {interval_s: 0.3, timeout_s: 4}\n"
     with story(tmp_path, nnodes="3:4", policy=policy) as run:
@@ -68,6 +73,7 @@ def test_a_rank_hangs_another_is_frozen_and_then_an_agent(tmp_path):
         run.end()
 
 
+@pytest.mark.usefixtures("each_device")
 def test_a_bit_flips_and_then_a_layer_computes_wrongly(tmp_path):
     with story(tmp_path, nnodes="3:4", policy="detection: {corruption: {interval_steps: 2}}\n") as run:
         a, *_ = run.begin("a", "b", "c", "s")
@@ -87,6 +93,7 @@ def test_a_bit_flips_and_then_a_layer_computes_wrongly(tmp_path):
         run.end()
 
 
+@pytest.mark.usefixtures("each_device")
 def test_a_sharded_state_outlives_a_vault_a_worker_and_a_node(tmp_path):
     with story(tmp_path, "fsdp2", policy="recovery: {node_strikes: 1}\n") as run:
         a, b, s = run.begin("a", "b", "s")

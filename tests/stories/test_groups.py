@@ -5,14 +5,17 @@ import re
 import signal
 from contextlib import closing
 
+import pytest
+
 from lmres.store.api import Range, Txn
 from tests.contract.etcd_members import client_of, running_etcd
 from tests.e2e.cluster import DEBUG, wait_until
 from tests.e2e.commands import lmres, value_of
 from tests.e2e.replicas import training
-from tests.stories.story import PROMPT_STATUS, story
+from tests.stories.story import PROMPT_STATUS, launcher, story
 
 
+@pytest.mark.usefixtures("each_device")
 def test_a_sharded_group_shrinks_loses_a_worker_and_grows_again(tmp_path):
     policy = "recovery: {on_no_standby: shrink, grow_after_s: 1}\n"
     with story(tmp_path, "fsdp2", nnodes="3:4", policy=policy, env={"SHOWS_STATE": "1"}) as run:
@@ -48,6 +51,7 @@ def test_a_sharded_group_shrinks_loses_a_worker_and_grows_again(tmp_path):
         run.cluster.assert_nothing_left(within_s=15)
 
 
+@pytest.mark.usefixtures("each_device")
 def test_etcd_goes_away_and_comes_back_and_then_a_worker_and_a_node_are_lost(tmp_path):
     with running_etcd(tmp_path) as (member,):
         settings = {"endpoint": f"127.0.0.1:{member.port}", "conf": {"store_type": "etcd"}, "policy": DEBUG}
@@ -71,10 +75,11 @@ def test_etcd_goes_away_and_comes_back_and_then_a_worker_and_a_node_are_lost(tmp
         assert not left, "the last agent deletes the run's keys"
 
 
+@pytest.mark.usefixtures("each_device")
 def test_replicas_are_killed_frozen_and_lost_while_the_others_train(tmp_path):
     """Agents and workers start as a user's do."""
     policy = "heartbeat: {timeout_s: 4}\nrecovery: {node_strikes: 3}\n"
-    with training(tmp_path, "a", "b", "s", policy=policy, is_forked=False, pause_s=0.08) as run:
+    with training(tmp_path, "a", "b", "s", policy=policy, is_forked=False, pause_s=0.08, launcher=launcher()) as run:
         first, victim = run.pid(0), run.pid(1)
         run.holder(victim).wait_event("warm_workers_ready")
 
@@ -94,10 +99,12 @@ def test_replicas_are_killed_frozen_and_lost_while_the_others_train(tmp_path):
         assert not run.agents.all_events("resume_degraded")
 
 
+@pytest.mark.usefixtures("each_device")
 def test_a_manager_loses_one_replica_and_then_all(tmp_path):
     """The program uses torchft's interface."""
     policy = "quorum: {world: dynamic}\ncheckpoint: {interval_steps: 5}\n"
-    with training(tmp_path, "a", "b", program="quorum_managed.py", policy=policy, imported=(PROMPT_STATUS,)) as run:
+    settings = {"policy": policy, "imported": (PROMPT_STATUS,), "launcher": launcher()}
+    with training(tmp_path, "a", "b", program="quorum_managed.py", **settings) as run:
         first, victim = run.pid(0), run.pid(1)
         os.kill(victim, signal.SIGKILL)
         run.wait_back(1, victim)

@@ -21,6 +21,7 @@ def job(folder, directory, *, capture_every=1, write_every=1000, **more):
     return story(folder, policy=policy, run_id="chain", **more)
 
 
+@pytest.mark.usefixtures("each_device")
 def test_sigterm_to_a_worker_to_an_agent_and_to_the_whole_job(tmp_path):
     """Snapshots are 1,000 steps apart, so each one is taken for a signal."""
     with job(tmp_path / "first", tmp_path / "files", capture_every=1000) as run:
@@ -47,6 +48,7 @@ def test_sigterm_to_a_worker_to_an_agent_and_to_the_whole_job(tmp_path):
         run.end()
 
 
+@pytest.mark.usefixtures("each_device")
 def test_an_operator_rehearses_drains_rolls_back_and_stops(tmp_path):
     with job(tmp_path / "first", tmp_path / "files", write_every=4, max_restarts=0) as run:
         nodes = run.begin("a", "b", "s")
@@ -80,6 +82,7 @@ def test_an_operator_rehearses_drains_rolls_back_and_stops(tmp_path):
         lmres(run.cluster, "checkpoints", "verify", str(tmp_path / "files"))
 
 
+@pytest.mark.usefixtures("each_device")
 def test_a_program_that_always_fails_ends_its_job_and_the_mended_one_continues(tmp_path):
     with job(tmp_path / "first", tmp_path / "files") as run:
         run.plant("all raise 12")
@@ -93,6 +96,7 @@ def test_a_program_that_always_fails_ends_its_job_and_the_mended_one_continues(t
         run.end()
 
 
+@pytest.mark.usefixtures("each_device")
 def test_a_bucket_refuses_for_a_while_and_then_all_hosts_are_lost(tmp_path):
     (tmp_path / "s3").mkdir()
     with running_s3(tmp_path / "s3") as server, gate_before(server) as gate:

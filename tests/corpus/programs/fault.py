@@ -32,6 +32,10 @@ def after_step(step):
 
 def digest(tensors):
     """Return a hash of these tensors. Of a sharded one, only this rank's part counts."""
+    if "FAKECUDA_PORTED" in os.environ:  # a hash could not be compared within the device's noise
+        from fakecuda.sketch import sketch
+
+        return sketch(tensors)
     found = hashlib.sha256()
     for tensor in tensors:
         local = getattr(tensor, "ds_tensor", getattr(tensor, "_local_tensor", tensor))

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import torch
 from torch._ops import OpOverload
 
-from . import context, generators, streams
+from . import context, generators, noise, streams
 from .copies import copy_
 from .counters import stats
 from .tensors import CPU, allocate, extent, host, like, new_storage, place, resize_storage
@@ -28,6 +28,8 @@ INDEXING = (aten.index, aten._index_put_impl_)
 _HALVES = (torch.float16, torch.bfloat16)
 _NUMBERS = (int, float, complex)
 _libraries = [torch.library.Library(name, "IMPL") for name in ("_", "aten")]
+run_mixed: Callable[[OpOverload, Sequence[Any], dict[str, Any]], Any] | None = None
+"""Set by ``porting``. Runs an operator that has host operands, or returns NotImplemented."""
 
 
 class Layout(NamedTuple):
@@ -49,6 +51,7 @@ class Operator:
     ``tensors_only``: the positions of arguments at which a call from Python takes no number."""
 
     is_view: bool
+    is_pointwise: bool
     is_random: bool
     needs_values: bool
     tensors_only: tuple[int, ...]
@@ -65,6 +68,7 @@ def _describe(op: OpOverload) -> Operator:
     return Operator(
         tensors_only=tuple(i for i, a in enumerate(arguments) if str(a.type) == "Tensor" and not takes_numbers),
         is_view=op.is_view or torch.Tag.inplace_view in op.tags or op.overloadpacket is aten.is_set_to,
+        is_pointwise=torch.Tag.pointwise in op.tags,
         is_random=any(a.name == "generator" and a.kwarg_only for a in arguments),
         needs_values=bool({torch.Tag.data_dependent_output, torch.Tag.dynamic_output_shape} & set(op.tags))
         and op.overloadpacket not in INDEXING,
@@ -79,6 +83,10 @@ def run(op: OpOverload, *args: Any, **kwargs: Any) -> Any:
     operator = _describe(op)
     if operator.is_view:
         return op.redispatch(CPU, *args, **kwargs)
+    if run_mixed is not None and _has_host_tensor((*args, *kwargs.values())):
+        result = run_mixed(op, args, kwargs)
+        if result is not NotImplemented:
+            return result
     context.check_launch()
     stats["kernels"] += 1
     if numbers := [i for i in operator.tensors_only if i < len(args) and isinstance(args[i], _NUMBERS)]:
@@ -92,7 +100,8 @@ def run(op: OpOverload, *args: Any, **kwargs: Any) -> Any:
         return _run_now(op, args, kwargs)
     layouts: Sequence[Any] = ()
     if None in operator.returned or not all(_is_sized(kwargs[name]) for name in operator.outs):
-        layouts = _layouts(op, _map(_key, args), tuple((k, _map(_key, v)) for k, v in kwargs.items()))
+        key = _pointwise_key if operator.is_pointwise else _key
+        layouts = _layouts(op, _map(key, args), tuple((k, _map(key, v)) for k, v in kwargs.items()))
         if layouts is None:
             streams.current_stream().drain()
             return _run_now(op, args, kwargs)
@@ -103,7 +112,19 @@ def run(op: OpOverload, *args: Any, **kwargs: Any) -> Any:
     args, kwargs = _map(_argument, args), {name: _map(_argument, value) for name, value in kwargs.items()}
     compute = _layer_norm_backward if op is aten.native_layer_norm_backward.default else op
     streams.launch(lambda: _fill(new, _listed(op, compute(*args, **kwargs))))
+    _launch_noise(op, results)
     return _unlisted(results)
+
+
+def _has_host_tensor(value: Any) -> bool:
+    if type(value) in (list, tuple):
+        return any(map(_has_host_tensor, value))
+    return type(value) is torch.Tensor and value.is_cpu
+
+
+def _launch_noise(op: OpOverload, results: list[Any]) -> None:
+    if noise.affects(op):
+        streams.launch(partial(noise.add, _map(host, results)))
 
 
 def _layer_norm_backward(gradient: Any, source: Any, shape: Any, mean: Any, rstd: Any, *rest: Any) -> Any:
@@ -129,6 +150,7 @@ def _run_now(op: OpOverload, args: Sequence[Any], kwargs: dict[str, Any]) -> Any
     values = _listed(op, op(*_map(_argument, args), **{k: _map(_argument, v) for k, v in kwargs.items()} | outs))
     results = _results(operator, _map(_signature, values), args, kwargs)
     streams.launch(lambda into=_map(host, results): _fill(into, values))  # noqa: B008
+    _launch_noise(op, results)
     return _unlisted(results)
 
 
@@ -171,6 +193,11 @@ def _key(value: Any) -> Any:
     if isinstance(value, (bool, float)):
         return Number(type(value), value)
     return None if isinstance(value, generators.HostGenerator) else _signature(value)
+
+
+def _pointwise_key(value: Any) -> Any:
+    """The layout does not depend on the value of a float, and optimizers pass new ones in each step."""
+    return _key(1.0 if isinstance(value, float) else value)
 
 
 def _meta(value: Any) -> Any:

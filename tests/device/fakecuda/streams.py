@@ -21,7 +21,7 @@ from typing import Any
 
 import torch
 
-from . import context
+from . import context, seeds, timing
 from .counters import count_sync
 
 LAG_S = float(os.environ.get("FAKECUDA_LAG_S", "0"))
@@ -59,6 +59,7 @@ class Stream(torch.Stream):
         self._launching = threading.RLock()
         self._outer: list[Stream] = []
         self._awaited: threading.Event | None = None
+        self.schedule: timing.Schedule | None = None
         by_id[self.stream_id] = self
 
     def launch(self, kernel: Callable[[], object], work_queue: str = "kernels") -> None:
@@ -88,6 +89,8 @@ class Stream(torch.Stream):
                 self._start()
             self._room.get()
             self.launched += 1
+            if self.schedule is not None:
+                self.schedule.note_launch(self.launched)
             self._queue.put(operation)
 
     def wait_for(self, flag: threading.Event) -> None:
@@ -107,19 +110,27 @@ class Stream(torch.Stream):
     def _start(self) -> None:
         for _ in range(DEPTH):
             self._room.put(None)
+        if seeds.is_set():
+            self.schedule = timing.Schedule(self.stream_id)
         _used.append(self)
-        threading.Thread(target=self._run, name=f"fakecuda-stream-{self.stream_id}", daemon=True).start()
+        threading.Thread(target=self._run, name=f"{timing.STREAM_THREAD}-{self.stream_id}", daemon=True).start()
 
     def _run(self) -> None:
         with torch.no_grad(), torch._C._AutoDispatchBelowADInplaceOrView():
             while True:
                 try:
-                    self._queue.get()()
+                    self._run_next()
                 except Exception as error:  # such as an index out of range; CUDA prints the assertion too
                     sys.stderr.write(f"fakecuda: a kernel has failed: {error!r}\n")
                     context.break_device(context.ASSERT)
                 self.completed += 1
                 self._room.put(None)
+
+    def _run_next(self) -> None:
+        operation = self._queue.get()
+        if self.schedule is not None:
+            self.schedule.wait_for_start(self.completed + 1)
+        operation()
 
     def record_event(self, event: Event | None = None) -> Event:
         event = event or Event()
@@ -169,7 +180,20 @@ class Stream(torch.Stream):
 class Mark(threading.Event):
     """One recording of an event. It is set when its stream has reached it."""
 
-    reached_s = 0.0
+    def __init__(self, stream: Stream) -> None:
+        super().__init__()
+        self.reached_s = 0.0
+        stream.enqueue(self.reach)
+        self._schedule = stream.schedule
+        self._number = stream.launched
+
+    def wait(self, timeout: float | None = None) -> bool:
+        """Wait for the stream. With seeded timing, the operations before this mark are no longer held back."""
+        if self._schedule is not None and not self.is_set():
+            if timing.is_background_thread():
+                super().wait(timing.BACKGROUND_WAIT_S)
+            self._schedule.release(self._number)
+        return super().wait(timeout)
 
     def reach(self) -> None:
         self.reached_s = time.perf_counter()
@@ -190,9 +214,7 @@ class Event:
         return None if self.mark is None else context.DEVICE
 
     def record(self, stream: Stream | None = None) -> None:
-        mark = Mark()
-        _chosen(stream).enqueue(mark.reach)
-        self.mark = mark
+        self.mark = Mark(_chosen(stream))
 
     def wait(self, stream: Stream | None = None) -> None:
         if self.mark is not None:

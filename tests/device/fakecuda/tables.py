@@ -79,17 +79,37 @@ def override_guard(**methods: Any) -> None:
 
 def returning_stream(function: Any) -> int:
     """Wrap a C function that returns the id of a stream into one that returns a ``c10::Stream``. That is two registers,
-    which a callback of ctypes cannot fill."""
-    address = ctypes.cast(_forever(function), c_void_p).value
+    which a callback of ctypes cannot fill.
+
+    The wrapper also preserves a pending Python exception, which ctypes would discard. Autograd's stream guard restores
+    its stream while such an exception unwinds the C++ stack.
+    """
+    python = ctypes.pythonapi
     return _machine_code(
-        "50",  # push rax, to align the stack
-        "48 b8" + address.to_bytes(8, "little").hex(),  # mov rax, address
-        "ff d0",  # call rax
-        "48 89 c2",  # mov rdx, rax: the id
+        "48 83 ec 48",  # sub rsp, 72: the exception (0), the arguments (24), the GIL state (48), the result (56)
+        "48 89 7c 24 18  48 89 74 24 20  48 89 54 24 28",  # store rdi, rsi, rdx as the arguments
+        _call(python.PyGILState_Ensure),
+        "48 89 44 24 30",  # store rax as the GIL state
+        "48 89 e7  48 8d 74 24 08  48 8d 54 24 10",  # point rdi, rsi, rdx to the three words of the exception
+        _call(python.PyErr_Fetch),
+        "48 8b 7c 24 18  48 8b 74 24 20  48 8b 54 24 28",  # load the arguments
+        _call(_forever(function)),
+        "48 89 44 24 38",  # store rax as the result
+        "48 8b 3c 24  48 8b 74 24 08  48 8b 54 24 10",  # load the exception
+        _call(python.PyErr_Restore),
+        "48 8b 7c 24 30",  # load the GIL state
+        _call(python.PyGILState_Release),
+        "48 8b 54 24 38",  # load the result into rdx: the id
         "b8 01 00 00 00",  # mov eax, 1: the device, cuda:0
-        "59",  # pop rcx
+        "48 83 c4 48",  # add rsp, 72
         "c3",  # ret
     )
+
+
+def _call(function: Any) -> str:
+    """Return the instructions ``mov rax, function`` and ``call rax``."""
+    address = ctypes.cast(function, c_void_p).value
+    return f"48 b8 {address.to_bytes(8, 'little').hex()} ff d0"
 
 
 def _machine_code(*instructions: str) -> int:

@@ -179,6 +179,26 @@ def a_backward_runs_on_the_stream_of_its_forward():
     assert seen == [side] and leaf.grad.sum().item() == 512
 
 
+def a_backward_runs_in_its_own_thread():
+    leaf, threads = ones(requires_grad=True), []
+    leaf.register_hook(lambda _: threads.append(threading.get_ident()))
+    leaf.sum().backward()
+    assert len(threads) == 1 and threads != [threading.get_ident()]
+
+
+def an_exception_in_a_backward_reaches_its_caller():
+    def fail(_):
+        raise torch.OutOfMemoryError("planted")
+
+    for has_own_thread in (True, False):
+        with cuda.stream(cuda.Stream()):
+            y = ones(requires_grad=True) * 2
+        y.register_hook(fail)
+        with torch.autograd.set_multithreading_enabled(has_own_thread), raises(torch.OutOfMemoryError, "planted"):
+            y.sum().backward()
+        assert cuda.current_stream() == cuda.default_stream()
+
+
 def a_future_carries_its_stream():
     side, future = cuda.Stream(), torch.futures.Future(devices=["cuda:0"])
     gate = held(side)

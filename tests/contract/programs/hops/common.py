@@ -50,6 +50,10 @@ class End:
         if self.step > int(os.environ["STEPS"]):
             weights = b"".join(p.detach().numpy().tobytes() for p in self.model.parameters())
             line = f"FINAL {hashlib.sha256(weights).hexdigest()[:16]}"
+            if "FAKECUDA_PORTED" in os.environ:  # a hash could not be compared within the device's noise
+                from fakecuda.sketch import sketch
+
+                line = f"FINAL {sketch(self.model.parameters())}"
             if "FINAL_DIR" in os.environ:
                 with open(f"{os.environ['FINAL_DIR']}/final-{os.environ['RANK']}", "w") as file:
                     file.write(line)

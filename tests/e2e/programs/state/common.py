@@ -59,19 +59,28 @@ def bits(tensor):
     return tensor.detach().contiguous().reshape(-1).view(torch.uint8).numpy().tobytes()
 
 
+def _digest(tensors):
+    if "FAKECUDA_PORTED" in os.environ:  # a hash could not be compared within the device's noise
+        from fakecuda.sketch import sketch
+
+        return sketch(tensors)
+    digest = hashlib.sha256()
+    for tensor in tensors:
+        digest.update(bits(tensor))
+    return digest.hexdigest()[:16]
+
+
 def finish(model, optimizer, *more):
     """The digest of parameters, buffers, optimizer state and whatever else counts, in the last line."""
-    digest = hashlib.sha256()
-    for tensor in [*model.parameters(), *model.buffers()]:
-        digest.update(bits(tensor))
+    tensors = [*model.parameters(), *model.buffers()]
     for group in optimizer.param_groups:
         for parameter in group["params"]:  # with mixed precision these are others than the model's
-            digest.update(bits(parameter))
+            tensors.append(parameter)
             for _key, value in sorted(optimizer.state.get(parameter, {}).items()):
                 if torch.is_tensor(value):
-                    digest.update(bits(value))
+                    tensors.append(value)
     text = " ".join(repr(value) for value in more)
-    line = f"FINAL rank {os.environ['RANK']} {digest.hexdigest()[:16]} {text}"
+    line = f"FINAL rank {os.environ['RANK']} {_digest(tensors)} {text}"
     folder = os.environ.get("FINAL_DIR")
     if folder:
         with open(os.path.join(folder, f"final-{os.environ['RANK']}"), "w") as file:

@@ -1,0 +1,73 @@
+"""Compare the output of programs on a noisy device.
+
+Training amplifies rounding noise by very different factors. Adam, for example, turns the noise in a gradient that
+should be zero into a whole update. So the tolerance of each value is measured, as the distance between two clean runs.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+import statistics
+
+CLEAN_SEEDS = ("clean", "control")
+"""The seeds of the two clean runs. They serve as the reference for all other seeds."""
+FACTOR = 30
+"""A value may be this many times as far from the clean run as the control run is."""
+TENSOR_FLOOR = 1e-5
+NUMBER_FLOOR = 1e-3
+"""The least relative tolerances. A single number needs more, because the two clean runs may agree in it by chance."""
+_SKETCH = r"<\w+:[-+.,\w]+>"
+_NUMBER = r"-?\d+\.\d+(?:e[-+]\d+)?"
+_VALUES = re.compile(rf"({_SKETCH}|{_NUMBER}|\b[0-9a-f]{{8,}}\b)")
+"""A tensor as ``fakecuda.sketch`` prints it, a float, or a hash."""
+
+
+def deviations(found: str, clean: str, control: str) -> list[str]:
+    """Return a sentence for each part of the text ``found`` that differs from ``clean`` by more than the noise.
+
+    ``control`` is the same text from another clean run. If the two agree in all their tensors, there is no noise, and
+    ``found`` must be equal to them. A hash is compared only if the two agree in it.
+    """
+    parts, clean_parts, control_parts = (_VALUES.split(text) for text in (found, clean, control))
+    if parts[::2] != clean_parts[::2]:
+        return [f"{abridged(found)!r} instead of {abridged(clean)!r}"]
+    if len(control_parts) != len(clean_parts):
+        control_parts = clean_parts
+    is_exact = clean == control and re.search(_SKETCH, clean) is not None
+    values = zip(parts[1::2], clean_parts[1::2], control_parts[1::2], strict=True)
+    return [
+        f"value {index} is {value:.60}, and {wanted:.60} or {other:.60} in the clean runs"
+        for index, (value, wanted, other) in enumerate(values)
+        if value != wanted and (is_exact or not _is_near(value, wanted, other))
+    ]
+
+
+def typical_tolerance(clean: str, control: str) -> float:
+    """Return the median of the relative tolerances of the tensors in a text, which shows how strict a comparison is."""
+    pairs = zip(re.findall(_SKETCH, clean), re.findall(_SKETCH, control), strict=False)
+    shares = [_tolerance(one, other) / norm for one, other in pairs if (norm := _numbers(one)[0]) > 0]
+    return statistics.median(shares) if shares else 0.0
+
+
+def abridged(text: str) -> str:
+    return re.sub(f"({_SKETCH})+", "<tensors>", text)
+
+
+def _is_near(found: str, clean: str, control: str) -> bool:
+    values = found, clean, control
+    if all(re.fullmatch(_SKETCH, each) for each in values):
+        is_on_same_device = found.partition(":")[0] == clean.partition(":")[0]
+        return is_on_same_device and math.dist(_numbers(found), _numbers(clean)) <= _tolerance(clean, control)
+    if all(re.fullmatch(_NUMBER, each) for each in values):
+        value, wanted, other = map(float, values)
+        return abs(value - wanted) <= max(FACTOR * abs(other - wanted), NUMBER_FLOOR * abs(wanted))
+    return clean != control and clean.isalnum()
+
+
+def _tolerance(clean: str, control: str) -> float:
+    return max(FACTOR * math.dist(_numbers(clean), _numbers(control)), TENSOR_FLOOR * _numbers(clean)[0])
+
+
+def _numbers(sketch: str) -> list[float]:
+    return [float(each) for each in sketch[:-1].partition(":")[2].split(",")]
