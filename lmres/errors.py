@@ -126,6 +126,10 @@ class CaptureError(LmresError):
     """The training state can not be captured, or does not fit this program. Training continues unprotected."""
 
 
+class UnsupportedState(CaptureError):
+    """The training state has a part of a kind that cannot be captured, so a retry would fail too."""
+
+
 class StateError(VaultError):
     """This host can not restore a complete state of the step. Use an older step or another source."""
 

@@ -43,7 +43,7 @@ class Session:
     def protected(self) -> bool:
         """Whether the training state is being captured."""
         attachment = self._inner.attachment
-        return attachment is not None and attachment.engine.is_protected
+        return attachment is not None and attachment.engine.is_protected and not attachment.checkpointer.retry.reason
 
     def mark_progress(self) -> None:
         """Report progress during long work without optimizer steps, so that it is not taken for a hang."""

@@ -133,10 +133,11 @@ class ProtectionStatus(LinkMessage, frozen=True):
 
 
 class ProtectionLost(LinkMessage, frozen=True):
-    """The worker takes no snapshots, or no longer."""
+    """The worker takes no snapshots, or no longer. Unless that ``is_final``, it will try again."""
 
     reason: Text
     adapter: Text = "pytorch"
+    is_final: bool = True
 
 
 class SnapshotTaken(LinkMessage, frozen=True):

@@ -16,7 +16,8 @@ import torch
 from torch import cuda
 
 from lmres.adapters.capture import checksum
-from lmres.adapters.capture.tensors import bits, extremes, stored
+from lmres.adapters.capture.tensors import bits, extremes, quiet, stored
+from lmres.adapters.runtime import device_waits
 
 BATCH = 32
 """Tensors that are reduced together. Each result takes a block of 512 bytes until its batch is done."""
@@ -24,12 +25,18 @@ _WORD_BYTES = 8
 
 
 class Arriving:
-    """A copy of a device tensor that arrives in pinned memory, after the work that the current stream has queued."""
+    """A copy of a device tensor that arrives in pinned memory, after the work that the current stream has queued.
 
-    def __init__(self, tensor: torch.Tensor) -> None:
+    Several tensors of one device arrive as one flat tensor. The host joins them, which needs no device memory.
+    """
+
+    def __init__(self, tensor: torch.Tensor, *more: torch.Tensor) -> None:
+        device_waits.note_device(tensor.device)
         with cuda.device(tensor.device):
-            self._value = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=True)
-            self._value.copy_(tensor.detach(), non_blocking=True)
+            self._values = []
+            for source in (tensor, *more):
+                value = torch.empty(source.shape, dtype=source.dtype, device="cpu", pin_memory=True)
+                self._values.append(value.copy_(source.detach(), non_blocking=True))
             self._event = cuda.Event()
             self._event.record(cuda.current_stream(tensor.device))
 
@@ -40,7 +47,10 @@ class Arriving:
     def wait(self) -> torch.Tensor:
         if not self.is_there:
             self._event.synchronize()
-        return self._value
+        if len(self._values) == 1:
+            return self._values[0]
+        with quiet():
+            return torch.cat([value.flatten() for value in self._values])
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -30,7 +30,7 @@ from lmres.adapters.capture.subclasses import first_part, wrapper_in
 from lmres.adapters.capture.tensors import core, is_zero, quiet, spec_of
 from lmres.adapters.capture.values import Json, Path, encode, spelled
 from lmres.adapters.runtime.interrupts import pass_on
-from lmres.errors import CaptureError
+from lmres.errors import CaptureError, UnsupportedState
 
 SCALER_VALUES = ("_init_scale", "_init_growth_tracker", "_growth_factor", "_backoff_factor", "_growth_interval")
 SCALER_TENSORS = ("_scale", "_growth_tracker")
@@ -429,7 +429,7 @@ class _Changing:
             return self._own.value(f"u.{name}", added, path)
         state_dict: Callable[[], object] | None = getattr(added, "state_dict", None)
         if not callable(state_dict) or not callable(getattr(added, "load_state_dict", None)):
-            raise CaptureError(
+            raise UnsupportedState(
                 f"{path[0]} is a {class_name(added)}; add a tensor, or an object with state_dict and load_state_dict"
             )
         return self._own.value(f"u.{name}", state_dict(), path)

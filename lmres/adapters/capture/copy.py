@@ -201,6 +201,11 @@ class Copier:
         self._views[place] = (wanted, views)
         return views
 
+    def abandon(self) -> None:
+        """Let an unfinished copy end in the background. Until it has, ``start`` refuses another."""
+        if self._pending is not None and not self._pending.finished:
+            self.thread.submit(self._pending.let_go)
+
     def forget(self) -> None:
         """Drop all references to the memories, which is needed before they can be unmapped."""
         self.forget_soon()

@@ -17,7 +17,7 @@ import xxhash
 from lmres.adapters.capture.arriving import Arriving, Guess
 from lmres.adapters.capture.program import sharded_parameters, walk
 from lmres.adapters.capture.subclasses import first_part
-from lmres.adapters.capture.tensors import as_bytes, core, local, quiet
+from lmres.adapters.capture.tensors import as_bytes, core, is_freed, local, quiet
 
 MAX_TENSORS = 16
 MAX_ELEMENTS = 16
@@ -120,7 +120,7 @@ def spread(places: list[_T]) -> list[_T]:
 
 def _is_sampled(buffer: torch.Tensor) -> bool:
     is_plain = type(buffer) is torch.Tensor and buffer.layout is torch.strided and not buffer.is_meta
-    return is_plain and buffer.is_floating_point() and buffer.untyped_storage().nbytes() > 0
+    return is_plain and buffer.is_floating_point() and buffer.numel() > 0 and not is_freed(buffer)
 
 
 def _number(gathered: torch.Tensor, seed: int) -> int:

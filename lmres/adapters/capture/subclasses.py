@@ -17,7 +17,7 @@ import torch
 
 from lmres.adapters.capture.tensors import dtensor_class, local
 from lmres.adapters.capture.values import Json, decode, encode
-from lmres.errors import CaptureError
+from lmres.errors import CaptureError, UnsupportedState
 from lmres.system.classes import subclasses
 
 
@@ -39,7 +39,7 @@ def first_part(tensor: torch.Tensor, where: str) -> torch.Tensor:
     inner = inner_of(wrapper) if wrapper is not None else {}
     first = next(iter(inner.values()), tensor)
     if inner and wrapper_in(first) is not None:
-        raise CaptureError(
+        raise UnsupportedState(
             f"{where} is a {_label(type(wrapper))} around another tensor subclass, which is not captured"
         )
     return local(first, where)

@@ -19,7 +19,7 @@ import torch
 from torch.utils._python_dispatch import _disable_current_modes
 
 from lmres.adapters.capture.state import ShardSpec
-from lmres.errors import CaptureError
+from lmres.errors import CaptureError, UnsupportedState
 
 # The types that safetensors supports since 0.4. Others are stored as bytes, with their true type in the meta data.
 FORMAT_NAMES = {
@@ -128,18 +128,20 @@ def local(tensor: torch.Tensor, where: str) -> torch.Tensor:
         function = getattr(kind.__torch_function__, "__func__", kind.__torch_function__)
         plain = _plain[kind] = function in _PLAIN_FUNCTION and kind.__torch_dispatch__ is _PLAIN_DISPATCH
     if not plain:
-        raise CaptureError(
+        raise UnsupportedState(
             f"{where} is a {kind.__module__}.{kind.__qualname__}, a tensor class with its own operations; only "
             "plain tensors, DTensor and classes with __tensor_flatten__ can be captured"
         )
     if tensor.layout is not torch.strided:
-        raise CaptureError(f"{where} is sparse ({tensor.layout}); only dense tensors can be captured")
+        raise UnsupportedState(f"{where} is sparse ({tensor.layout}); only dense tensors can be captured")
     if tensor.dtype not in NAMES:
-        raise CaptureError(f"{where} has the type {tensor.dtype}, which cannot be captured")
+        raise UnsupportedState(f"{where} has the type {tensor.dtype}, which cannot be captured")
     if tensor.device.type not in ("cpu", "cuda"):
         raise CaptureError(f"{where} is on the device '{tensor.device}'; only tensors on cpu and cuda can be captured")
     if is_freed(tensor):
-        raise CaptureError(f"{where} has no memory at the moment: its storage was resized to 0")
+        raise CaptureError(
+            f"{where} has no memory at the moment: its storage was resized to 0, or a CUDA graph has reused it"
+        )
     return tensor
 
 
@@ -147,8 +149,14 @@ def is_freed(tensor: torch.Tensor) -> bool:
     """Return whether this tensor's storage was freed, as FSDP does with gathered parameters. Reading it would end the
     process, or all work on its device."""
     is_dense = type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.layout is torch.strided
-    has_storage = is_dense and not tensor.is_meta and torch._C._has_storage(tensor)
-    return has_storage and tensor.numel() > 0 and not tensor.untyped_storage().nbytes()
+    if not is_dense or tensor.is_meta:
+        return False
+    try:
+        storage = tensor.untyped_storage()
+        storage.data_ptr()
+    except RuntimeError:  # torch.compile(mode="reduce-overhead") has invalidated this output, or the base of this view
+        return True
+    return bool(tensor.numel() > 0 and not storage.nbytes())
 
 
 def core(tensor: torch.Tensor) -> torch.Tensor:

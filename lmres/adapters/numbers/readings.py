@@ -43,7 +43,13 @@ class Readings:
             scales = [each for each in scales if each is not None and each.device == loss.device]
             scales += [framework_of(root).loss_scale(root) for root in self._objects.roots]
             scale = next((each for each in scales if each is not None), None)
-            self._read(loss if scale is None else loss / scale, lambda value: then(scalar(value)))
+            if scale is None:
+                self._read([loss], lambda value: then(scalar(value)))
+            elif isinstance(scale, torch.Tensor) and scale.is_cuda and scale.device == loss.device:
+                self._read([loss, scale], lambda values: then(scalar(values[0] / values[1])))
+            else:
+                factor = float(scale)
+                self._read([loss], lambda value: then(scalar(value / factor)))
 
     def read_update(self, then: Callable[[float], None]) -> None:
         """Read how far the sample has moved since the last call, as the root of the mean square. 0 if that is not
@@ -52,7 +58,7 @@ class Readings:
             if not self._sample or any(part.data_ptr() != address for part, address, _ in self._sample):
                 self._choose()
             views = [view for _, _, view in self._sample]
-            values = torch.cat(self._variances + views) if views else torch.zeros(1, device="cpu")
+            values = self._variances + views if views else [torch.zeros(1, device="cpu")]
             self._read(values, functools.partial(self._moved, then, len(self._variances)))
 
     def poll(self, *, waits: bool = False) -> None:
@@ -66,8 +72,12 @@ class Readings:
         self._before = []
         self._variances = []
 
-    def _read(self, tensor: torch.Tensor, then: Callable[[torch.Tensor], None]) -> None:
-        self._waiting.append((Arriving(tensor) if tensor.is_cuda else tensor, then))
+    def _read(self, tensors: list[torch.Tensor], then: Callable[[torch.Tensor], None]) -> None:
+        """Hand the concatenation of these tensors of one device to ``then``."""
+        if tensors[0].is_cuda:
+            self._waiting.append((Arriving(*tensors), then))
+        else:
+            self._waiting.append((torch.cat(tensors) if len(tensors) > 1 else tensors[0], then))
         self.poll()
 
     def _moved(self, then: Callable[[float], None], variances: int, values: torch.Tensor) -> None:

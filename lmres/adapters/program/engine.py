@@ -35,7 +35,7 @@ from lmres.adapters.program.registry import ProgramObjects, Roots, WeakRegistry
 from lmres.adapters.program.route import LoopWatch
 from lmres.adapters.program.setup_loops import would_handle_errors
 from lmres.adapters.program.skips import SkippedSteps
-from lmres.adapters.runtime import graphs, peer_errors
+from lmres.adapters.runtime import device_waits, graphs, peer_errors
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.runtime.profiling import profiled
 from lmres.adapters.runtime.steps import Rounds
@@ -248,6 +248,8 @@ class ProgramEngine(ReleasedEngine):
         That thread takes over if no training loop has begun. A forward counts only in the main thread or in code that
         names a backward, so that a thread which only evaluates or acts with the model is left alone.
         """
+        if device_waits.is_in_backward():  # activation checkpointing repeats forwards in autograd's thread
+            return
         has_begun = self.loops.has_begun or self.phase == "seek" or self.steps > 1
         if self.inside >= ASIDE or (has_begun and (training_thread.is_main() or builds_optimizer)):
             return
@@ -339,6 +341,8 @@ class ProgramEngine(ReleasedEngine):
         if is_new or module in roots:
             roots.use(module, self.steps)
         if is_new and self.checkpointer is not None:
+            for parameter in module.parameters():
+                device_waits.note_device(parameter.device)
             self.checkpointer.forget()
         if not self.rounds.has_forward:
             self._first_forward(sys._getframe(1), arguments)

@@ -1,9 +1,12 @@
 """A time limit for internal code that runs in the program's main thread.
 
-Internal code that hangs would hang the training. So a thread counts the seconds and then interrupts the main thread
-with a signal, whose handler raises ``TookTooLong``. The internal code fails, and training goes on without it. The
-thread counts the seconds itself, so a process that was stopped (SIGSTOP) does not run out of time. A call into C that
-does not return (a device, a dead file system) cannot be interrupted; the agent detects it as a hang.
+Internal code that hangs would hang the training. So a thread sends ticks to the main thread as signals, whose handler
+counts them and finally raises ``TookTooLong``. Waiting for the device or for another rank does not count:
+
+* Python runs no handler during a call into C, such as a CUDA synchronization or a wait in the store. So such a call
+  counts as one tick however long it takes, and so does a stop of the process (SIGSTOP). If it never returns, the agent
+  detects a hang.
+* A tick is ignored while the device has unfinished work, because we may wait for a thread that waits for the device.
 """
 
 import os
@@ -13,14 +16,21 @@ from collections.abc import Callable
 from types import FrameType
 
 from lmres.adapters.interpose import training_thread
+from lmres.adapters.runtime import device_waits
 from lmres.errors import LmresError
 
 SIGNAL = int(signal.SIGRTMAX) - 4
 TICK_S = 0.5
+SILENT_TICKS = 10
+"""These are neither sent nor counted, so that a block of ordinary length gets no signal."""
 
 
 class TookTooLong(LmresError):
     """Internal code has used up its time."""
+
+    def __init__(self, seconds: float) -> None:
+        super().__init__(f"lmres's own work in a step did not finish within {seconds:g} s")
+        self.seconds = seconds
 
 
 class Limits:
@@ -34,6 +44,8 @@ class Limits:
         self._more_s = more_s
         self._depth = 0
         self._spent_s = 0.0
+        self._ticks = 0
+        self._is_tick_pending = False
         self._main = threading.get_ident()
         if signal.getsignal(SIGNAL) != signal.SIG_DFL or threading.current_thread() is not threading.main_thread():
             return  # the program uses the signal itself, so there is no limit
@@ -48,6 +60,7 @@ class Limits:
     def __enter__(self) -> None:
         if self._depth == 0:
             self._spent_s = 0.0
+            self._ticks = 0
         self._depth += 1
 
     def __exit__(self, *error: object) -> None:
@@ -57,11 +70,16 @@ class Limits:
         pause = threading.Event()
         while not pause.wait(TICK_S):
             if self._depth and training_thread.is_main():  # Python runs signal handlers only there
-                self._spent_s += TICK_S
-                if self._spent_s >= self._seconds:
+                self._ticks += 1
+                if self._ticks > SILENT_TICKS and not self._is_tick_pending:
+                    self._is_tick_pending = True
                     signal.pthread_kill(self._main, SIGNAL)
 
     def _interrupt(self, number: int, frame: FrameType | None) -> None:
-        if self._depth and self._spent_s >= self._seconds and os.getpid() == self._pid:
+        self._is_tick_pending = False
+        if not self._depth or os.getpid() != self._pid or device_waits.is_device_busy():
+            return
+        self._spent_s += TICK_S
+        if self._spent_s >= self._seconds:
             self._spent_s = 0.0
-            raise TookTooLong(f"not finished within {self._seconds:g} s")
+            raise TookTooLong(self._seconds)

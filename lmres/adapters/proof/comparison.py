@@ -9,7 +9,17 @@ from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from lmres.adapters.capture.fingerprint import Late
-from lmres.adapters.proof.step_hashes import STEPS, SUBJECTS, Number, StepHashes, Subject, as_loss, awaited, standing
+from lmres.adapters.proof.step_hashes import (
+    STEPS,
+    SUBJECTS,
+    Number,
+    StepHashes,
+    Subject,
+    as_loss,
+    awaited,
+    is_same_batch,
+    standing,
+)
 
 PROOF_STEPS = 2
 TOLERANCE = 0.01
@@ -65,8 +75,8 @@ class StepComparison:
         Any of its ``batches`` may match, since the earlier process may have died before the last one."""
         then = {subject: self._expected.get(subject, {}).get(step, 0) for subject in SUBJECTS}
         now = {subject: awaited(found.get(subject, 0)) if then[subject] else 0 for subject in SUBJECTS}
-        known_batches = list(filter(None, map(awaited, batches))) if then["batches"] else []
-        if known_batches and then["batches"] not in known_batches:
+        known_batches = list(filter(awaited, batches)) if then["batches"] else []
+        if known_batches and not any(is_same_batch(each, then["batches"]) for each in known_batches):
             self._hashes.lessons.keep(other_data=True)
             return ComparedStep(f"step {step} had another batch than before the restart", has_other_batch=True)
         has_next = step < self.restored_step + STEPS and any(step + 1 in each for each in self._expected.values())

@@ -13,6 +13,7 @@ from datetime import timedelta
 
 import torch
 
+from lmres.adapters.runtime import device_waits
 from lmres.errors import ResumeError
 
 BEGINS, NAMES, SAVED = "lmres/begins", "lmres/names", "lmres/saved"
@@ -37,7 +38,10 @@ def has_others() -> bool:
 class Saves:
     """Tells all ranks to capture after rank 0 has saved. They cannot finish their next step without rank 0, so the
     announcement is there before that one ends. A rank asks only after a step that has taken unusually long, as one does
-    that waits for a save. ``step``: the last that was announced."""
+    that waits for a save. ``step``: the last that was announced.
+
+    This is a shortcut for steps that are faster than a request through the vaults. It works only on the CPU: with a
+    GPU, the hosts of the other ranks finish their step without waiting."""
 
     def __init__(self) -> None:
         self.step = -1
@@ -94,6 +98,7 @@ def first_texts(texts: Sequence[str], subject: str, *, is_patient: bool = False)
     if store.add(f"{agreed}/ranks", 1) == torch.distributed.get_world_size():
         store.set(agreed, "\0".join(store.get(key).decode() if store.check([key]) else "" for key in keys))
     if not is_patient:
+        device_waits.wait_for_device()
         store.wait([agreed], WAIT)
     return list(_awaited(agreed).decode().split("\0", len(texts) - 1))
 
@@ -124,7 +129,9 @@ def announce_sweep() -> None:
 
 def has_sweep() -> bool:
     with contextlib.suppress(RuntimeError):
-        return has_others() and bool(_store().check([SWEEP]))
+        if has_others():
+            device_waits.wait_for_device()
+            return bool(_store().check([SWEEP]))
     return False
 
 

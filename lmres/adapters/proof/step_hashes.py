@@ -20,7 +20,8 @@ import xxhash
 
 from lmres.adapters.capture.arriving import Arriving
 from lmres.adapters.capture.fingerprint import Late, sampled
-from lmres.adapters.capture.tensors import as_bytes
+from lmres.adapters.capture.tensors import as_bytes, stored
+from lmres.adapters.proof.batch_sketch import make_sketch, sketches_match
 from lmres.adapters.variables.baseline import leaves
 from lmres.errors import CaptureError
 
@@ -50,6 +51,13 @@ class LateHash:
     @property
     def is_there(self) -> bool:
         return all(each.is_there for each in self.samples)
+
+
+@dataclass(frozen=True, slots=True)
+class NoisyBatch(LateHash):
+    """The hash of a batch with floats on a GPU. ``sketch`` waits for a number that tolerates rounding errors."""
+
+    sketch: Callable[[], int]
 
 
 Number = int | Late | LateHash
@@ -100,8 +108,36 @@ def hash_of_batch(arguments: tuple[Sequence[object], Mapping[str, object]]) -> N
         arrived = (each.wait() if isinstance(each, Arriving) else each for each in parts)
         return xxhash.xxh3_64_intdigest(b"".join(map(as_bytes, arrived)), seed=seed)
 
+    def sketch() -> int:
+        exact = xxhash.xxh3_64(seed=seed)
+        floats = []
+        for part in parts:
+            if not isinstance(part, Arriving):
+                exact.update(as_bytes(part))
+            elif _is_inexact(values := part.wait()):
+                floats.append(stored(values).flatten().tolist())
+            else:
+                exact.update(as_bytes(values))
+        return make_sketch(exact.intdigest(), floats)
+
     late = [each for each in parts if isinstance(each, Arriving)]
+    if any(each.is_cuda and _is_inexact(each) for each in samples):
+        return NoisyBatch(late, number, sketch)
     return LateHash(late, number) if late else number()
+
+
+def _is_inexact(tensor: torch.Tensor) -> bool:
+    return bool(tensor.is_floating_point() or tensor.is_complex())
+
+
+def sketch_of(number: Number) -> int:
+    """Return the sketch of a batch, or 0 if its hash must match exactly. It may wait for the device."""
+    return number.sketch() if isinstance(number, NoisyBatch) else 0
+
+
+def is_same_batch(number: Number, kept: int) -> bool:
+    """Return whether a batch matches what ``StepHashes`` has kept of an earlier one."""
+    return awaited(number) == kept or sketches_match(sketch_of(number), kept)
 
 
 def _new_process() -> int:
@@ -144,6 +180,11 @@ class StepHashes:
         self.lessons = Lessons(memory[: len(memory) - len(self._memory)][-LESSONS_BYTES:])
         self._late: deque[tuple[Number, Subject, int]] = deque()
 
+    @property
+    def has_pending(self) -> bool:
+        """Whether samples are still on their way from a device."""
+        return bool(self._late)
+
     def follow(self, step: int) -> None:
         """Hash the steps after this one, which was captured or restored."""
         self.until = step + STEPS
@@ -167,7 +208,7 @@ class StepHashes:
             number, subject, step = self._late.popleft()
             process = _ANY_PROCESS if subject == "saved" else self.process
             entry = _SUBJECTS.index(subject) * _ENTRIES + step % _ENTRIES
-            _ENTRY.pack_into(self._memory, entry * _ENTRY.size, process, step, awaited(number))
+            _ENTRY.pack_into(self._memory, entry * _ENTRY.size, process, step, sketch_of(number) or awaited(number))
 
     def of(self, process: int, subject: Subject) -> dict[int, int]:
         """Return the hashes that this process has left, by step."""

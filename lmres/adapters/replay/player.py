@@ -293,10 +293,19 @@ def _first_run(part: ReplayPart, batch: int, run: Callable[[list[Leaf]], _R]) ->
         raise
     except Exception as error:
         pass_on(error)
-        other = single if isinstance(error, (NoRoom, torch.OutOfMemoryError)) else leaves
+        lacks_memory = isinstance(error, (NoRoom, torch.OutOfMemoryError))
+        other = single if lacks_memory else leaves
         if other == small:
             raise
-    return other, run(other)  # the error held the tensors of the first try
+    try:
+        return other, run(other)  # the error held the tensors of the first try
+    except (kernels.NotComparable, NoRoom, torch.OutOfMemoryError):
+        raise
+    except Exception as error:
+        pass_on(error)
+        if lacks_memory:  # batch normalization, for example, needs at least two samples
+            raise NoRoom("the device has no memory for its batch, and it does not accept a single sample") from error
+        raise
 
 
 def _with_batch(leaf: Leaf, batch: int, small: int) -> Leaf:

@@ -27,6 +27,7 @@ from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.snapshots.meter import Meter
 from lmres.adapters.snapshots.pause import WorkerPause
+from lmres.adapters.snapshots.retry import CaptureRetry, is_permanent
 from lmres.adapters.snapshots.schedule import pace_of
 from lmres.adapters.snapshots.writer import RESERVE_EXTRA_BYTES
 from lmres.errors import CaptureError, LmresError, StateError, VaultAway
@@ -49,6 +50,7 @@ class ManagerSnapshots:
         self._pace = pace_of(self._settings)
         self._pause = WorkerPause(self._report, round_s=lambda: self._vault.round_s)
         self._copier, self._max_of_ranks = Copier(), max_of_ranks
+        self._retry = CaptureRetry(self._report)
         self._vault: WorkerVault = NoVault()
         self._meter: Meter | None = None
         """Set while the state is captured."""
@@ -94,7 +96,8 @@ class ManagerSnapshots:
             return
         self._step, pace, meter, state = step, self._pace, self._meter, functools.cache(self._state)
         pace.follow(self._vault.agreed.interval)
-        is_due = meter is not None and (self._is_due or pace.is_due(step))
+        self._retry.resume_if_due()
+        is_due = meter is not None and not self._retry.is_suspended and (self._is_due or pace.is_due(step))
         if any(self._max_of_ranks(is_due)):  # the program's ``state_dict`` may run collectives
             state()
         if meter is None:
@@ -111,8 +114,15 @@ class ManagerSnapshots:
             self._copier.forget_soon()
             self._is_due, self._sealed = True, 0
         except LmresError as error:
-            self._meter = None
-            self._report.off(str(error))
+            if is_permanent(error):
+                self._meter = None
+                self._report.off(str(error))
+                return
+            self._copier.abandon()
+            self._is_due = True
+            self._retry.failed(error)
+            if self._pause.is_asked(step):
+                self._report.paused(step, problem=self._retry.reason)
 
     def _capture(self, step: int, meter: Meter, state: Callable[[], object]) -> bool:
         """Copy the state into the vault, or ask for the memory. Return whether the vault has the state."""
@@ -141,6 +151,7 @@ class ManagerSnapshots:
             blocking_ms=took_ms,
         )
         vault.seal(grant, seal)
+        self._retry.succeeded()
         self._report.captured(step, layout.own_bytes, took_ms)
         meter.capture_s += took_ms / 1000
         span = meter.cut(steps=max(1, step - self._measured), steps_s=0.0)

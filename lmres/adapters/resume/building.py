@@ -27,6 +27,7 @@ from typing import Any
 
 import torch
 
+from lmres.adapters.capture.tensors import is_freed
 from lmres.adapters.interpose.patches import untraced
 from lmres.adapters.program import loop_end, structure
 from lmres.adapters.program.engine import ROUND_BEGAN, Arguments, ProgramEngine
@@ -260,7 +261,7 @@ def _built(found: Walk, batches: Sequence[Any]) -> Iterator[object]:
 
 
 def _has_memory(value: Any) -> bool:
-    return type(value) is torch.Tensor and value.layout is torch.strided
+    return type(value) is torch.Tensor and value.layout is torch.strided and not is_freed(value)
 
 
 def _makes_model(captured: Captured) -> bool:

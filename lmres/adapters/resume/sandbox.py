@@ -11,7 +11,7 @@ training run again.
    each call of the program's own code is wrapped, just before Python makes it.
    SQLite refuses changes by itself, and its error ends the call in the same way.
 3. Files that a round creates are removed afterwards, and ``silence`` holds back the rest of what it would show.
-4. Loaders and forwards are not sandboxed, and neither are the caches of compilers.
+4. Loaders, forwards and backwards are not sandboxed, and neither are the caches of compilers.
 """
 
 from __future__ import annotations
@@ -38,6 +38,7 @@ from lmres.adapters.interpose.patches import untraced
 from lmres.adapters.program.outputs import places
 from lmres.adapters.resume import silence, stateful_files
 from lmres.adapters.resume.scratch import ScratchFiles
+from lmres.adapters.runtime import device_waits
 from lmres.adapters.spi.engine import Position
 from lmres.adapters.variables import frames
 from lmres.adapters.variables.bytecode import flow_of
@@ -50,6 +51,7 @@ _CACHES = re.compile(
     r"__pycache__|/\.cache/(torch|huggingface|triton|flashinfer|matplotlib)|torchinductor|/\.triton/|\.lock$"
     r"|^/(dev/(?!shm/)|proc/)"
 )
+_COMPILERS = ("torch._inductor.", "torch.utils.cpp_extension", "triton.")
 _CHANGES = {"os.remove": 1, "os.rmdir": 1, "os.truncate": 1, "shutil.rmtree": 1, "os.rename": 2, "shutil.move": 2}
 """Events of Python's audit hooks, each with the number of its paths."""
 _COMMANDS = ("subprocess.Popen", "os.system", "os.exec", "os.posix_spawn", "os.spawn")
@@ -166,8 +168,8 @@ class Sandbox:
 
     @property
     def _is_free(self) -> bool:
-        """Whether a loader, a forward or our own code runs in this thread."""
-        return bool(self._engine.inside) and training_thread.is_current()
+        """Whether a loader, a forward, a backward or our own code runs in this thread."""
+        return bool(self._engine.inside) and (training_thread.is_current() or device_waits.is_in_backward())
 
     def after_refusals(self, trace_again: Callable[[], None]) -> None:
         """Call this function after each refused call. Python drops a trace function that has raised."""
@@ -279,7 +281,7 @@ class Sandbox:
 
     def _is_kept(self, path: object) -> bool:
         """Return whether this is a file or a folder from before the sandbox was closed."""
-        if not isinstance(path, (str, bytes, os.PathLike)) or _CACHES.search(name := _absolute(path)):
+        if not isinstance(path, (str, bytes, os.PathLike)) or _is_cache(name := _absolute(path)):
             return False
         if self._stage != "closed":
             return self._stage == "set-up" and self._is_of_loop(name)
@@ -376,7 +378,7 @@ class Sandbox:
         elif event == "os.mkdir":
             if self._is_new(arguments[0]):
                 self._folders.append(_absolute(arguments[0]))
-        elif event in ("os.symlink", "os.link") and self._silence is not None and not _CACHES.search(str(arguments[1])):
+        elif event in ("os.symlink", "os.link") and self._silence is not None and not _is_cache(str(arguments[1])):
             self._refuse(f"the link {arguments[1]}")
         elif event in _CHANGES:
             is_relative = event in ("os.remove", "os.rmdir") and arguments[1] not in (None, -1)
@@ -404,7 +406,7 @@ class Sandbox:
         if self._silence is None or isinstance(path, int) or os.path.lexists(path):
             return False
         name = _absolute(path)
-        return not (_CACHES.search(name) or "tfevents" in name or silence.is_loading(sys._getframe()))
+        return not (_is_cache(name) or "tfevents" in name or silence.is_loading(sys._getframe()))
 
     def _replaces_kept_file(self, source: str, target: str, *folders: int | None) -> bool:
         are_files = all(os.path.isfile(each) and not os.path.islink(each) for each in (source, target))  # noqa: PTH113, PTH114
@@ -496,6 +498,18 @@ def _changes_remotely(name: str, given: dict[str, Any]) -> bool:
     called, arguments = getattr(given.get("func"), "__name__", ""), given.get("args", ())
     operation = str(arguments[0]) if called.startswith("_call") and arguments else called
     return name == "sync" and not _READS_REMOTELY.match(operation)
+
+
+def _is_cache(path: str) -> bool:
+    """Return whether a path is in a well-known cache, or a compiler is writing it. Its cache may be anywhere."""
+    if _CACHES.search(path):
+        return True
+    frame: FrameType | None = sys._getframe()
+    while frame is not None:
+        if module_of(frame).startswith(_COMPILERS):
+            return True
+        frame = frame.f_back
+    return False
 
 
 def _is_below(frame: FrameType | None, modules: tuple[str, ...]) -> bool:

@@ -81,8 +81,8 @@ class Reporter:
             self._session.hold()
             os._exit(1)
 
-    def off(self, reason: str) -> None:
-        self._session.send(messages.ProtectionLost(reason))
+    def off(self, reason: str, *, is_final: bool = True) -> None:
+        self._session.send(messages.ProtectionLost(reason, is_final=is_final))
 
     def armed(self, adapter: str, parts: list[str], remark: str) -> None:
         """Report that the state is captured. ``remark``: what the user should know about it, printed by rank 0."""

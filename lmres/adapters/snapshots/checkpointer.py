@@ -8,6 +8,7 @@ import functools
 import os
 import time
 from collections.abc import Callable, Sequence
+from enum import Enum, auto
 from types import FrameType
 
 import torch
@@ -22,7 +23,7 @@ from lmres.adapters.program.outputs import places
 from lmres.adapters.proof import ranks
 from lmres.adapters.proof.proof import ResumeProof
 from lmres.adapters.proof.step_hashes import StepHashes, awaited, hash_of_batch
-from lmres.adapters.runtime import graphs
+from lmres.adapters.runtime import device_waits, graphs
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.runtime.profiling import profiled
 from lmres.adapters.runtime.reporter import Reporter
@@ -33,23 +34,33 @@ from lmres.adapters.snapshots.identity import IDENTITY, describe_setup
 from lmres.adapters.snapshots.own_checkpoint import OwnCheckpoints, step_of_optimizers
 from lmres.adapters.snapshots.pause import CanNotSave, WorkerPause
 from lmres.adapters.snapshots.replays import ReplayRunner
+from lmres.adapters.snapshots.retry import CaptureRetry, is_permanent, reason_of
 from lmres.adapters.snapshots.schedule import SnapshotSchedule, Urgency
 from lmres.adapters.snapshots.writer import POLL_S, SnapshotWriter, WriterState, settle_all
 from lmres.adapters.spi.released import ReleasedCheckpointer
-from lmres.errors import LmresError, VaultAway, VaultError
+from lmres.errors import VaultAway, VaultError
 from lmres.gemini.client.mapped import Restored
 from lmres.gemini.client.worker import WorkerVault
 from lmres.link.settings import ResumeSettings
-from lmres.system.torch_names import describe
 
 SETTLE_S = 3.0
 """How long a program that has failed waits for its device to finish a capture. The device may hang."""
 
 
+class _Activity(Enum):
+    """Work that may fail without making later snapshots wrong. After a failure it rests until the backoff ends."""
+
+    SNAPSHOTS = auto()
+    STEP_HASHES = auto()
+    NUMBERS = auto()
+
+
 class Checkpointer(ReleasedCheckpointer):
     """Takes the snapshots of one worker. Its state is that of its writer (``WriterState``).
 
-    No method raises into the program. If the vault is away, a snapshot is lost. Any other error ends protection.
+    No method raises into the program. If the vault is away, a snapshot is lost. After an error in a capture or in a
+    measurement, snapshots are retried with a backoff. An error in the bookkeeping on which later snapshots depend ends
+    protection.
     """
 
     def __init__(
@@ -78,8 +89,18 @@ class Checkpointer(ReleasedCheckpointer):
         self.numbers = numbers = NumberWatch(engine, settings, report, on_masks=self._collector.forget)
         self.divergence = Divergence(engine.objects.roots, self._report_divergence)
         self._is_compared = settings.compares_replicas and os.environ.get("WORLD_SIZE", "1") != "1"
+        self.retry = CaptureRetry(report)
+        self._resting: set[_Activity] = set()
         self._writer = SnapshotWriter(
-            engine, vault, report, self._schedule, hashes, numbers, self.divergence, topology=settings.topology
+            engine,
+            vault,
+            report,
+            self._schedule,
+            hashes,
+            numbers,
+            self.divergence,
+            topology=settings.topology,
+            on_sealed=self.retry.succeeded,
         )
         self._pause = WorkerPause(report, round_s=lambda: vault.round_s)
         self._gradients = Gradients(engine)
@@ -134,11 +155,13 @@ class Checkpointer(ReleasedCheckpointer):
         """Let a snapshot follow, so that the newest one is not older than the program's own checkpoint."""
         engine = self._engine
         if engine.is_protected:
-            self._guarded(lambda: self._hashes.add("saved", engine.steps, self._contents.fingerprint()))
+            self._guarded(
+                lambda: self._hashes.add("saved", engine.steps, self._contents.fingerprint()), _Activity.STEP_HASHES
+            )
             if not ranks.has_others():
                 self.capture_soon()
             elif engine.is_protected and not engine.is_followed:
-                self._guarded(lambda: self._schedule.saves.announce(engine.steps + 1))
+                self._guarded(lambda: self._schedule.after_own_save(engine.steps))
 
     # -- the engine's reports, in the order of a step ------------------------------------------------------------------
 
@@ -148,22 +171,31 @@ class Checkpointer(ReleasedCheckpointer):
         ``moment``: None if no state can be captured here.
         """
         schedule, writer = self._schedule, self._writer
+        if self.retry.resume_if_due():
+            self._resting.clear()
+            self._guarded(lambda: schedule.request_from_group(step))
         state = writer.state
         if state is WriterState.COPYING:  # copies from a device were not finished at the step
-            self._guarded(lambda: writer.seal_if_done(step))
+            self._guarded(lambda: writer.seal_if_done(step), _Activity.SNAPSHOTS)
             state = writer.state
         if state is not WriterState.COPYING and not writer.copier.keeps(writer.vault.memories):
-            self._guarded(lambda: writer.copier.keep(writer.vault.memories))  # drop what the vault has freed
+            self._guarded(
+                lambda: writer.copier.keep(writer.vault.memories), _Activity.SNAPSHOTS
+            )  # drop what the vault has freed
         if schedule.has_news():
             self._guarded(schedule.send_pace)
         if state is not WriterState.COPYING and (missed := schedule.missed_before(step, self._engine.started_at or 0)):
-            self._guarded(lambda: schedule.report_missed(missed, step, is_put_off=bool(self._objected)))
+            self._guarded(
+                lambda: schedule.report_missed(
+                    missed, step, is_put_off=bool(self._objected), is_suspended=self.retry.is_suspended
+                )
+            )
         if moment is None:
             return
         if not self._contents.set_up:
             self._guarded(lambda: self._end_set_up(moment[0]))
         if self._trial_guesses != []:
-            self._guarded(lambda: self._try_guesses(moment))
+            self._guarded(lambda: self._try_guesses(moment), _Activity.SNAPSHOTS)
         urgency, is_pause_asked = self._urgency(step, state), self._pause.is_asked(step)
         if urgency is not Urgency.NONE or is_pause_asked:
             self._objected = self.objection(moment[0]) or self._background.objection()
@@ -189,7 +221,9 @@ class Checkpointer(ReleasedCheckpointer):
         if self._gradients.are_watched:
             self._guarded(lambda: self._check_gradients((frame, arguments)))
         if engine.steps < self._hashes.until:
-            self._guarded(lambda: self._proof.note_batch(engine.steps + 1, hash_of_batch(arguments)))
+            self._guarded(
+                lambda: self._proof.note_batch(engine.steps + 1, hash_of_batch(arguments)), _Activity.STEP_HASHES
+            )
         if player is not None:
             self._schedule.meter.replay_s += self.replays.at_forward(player, arguments)
         if self.divergence.is_observing:
@@ -198,13 +232,13 @@ class Checkpointer(ReleasedCheckpointer):
     def at_work(self) -> None:
         """Seal a capture whose copy has ended, unless a forward or a backward of this step may still withdraw it."""
         if not self.numbers.has_begun and self._engine.phase == "live" and not graphs.is_recording():
-            self._guarded(self.numbers.begin)
+            self._guarded(self.numbers.begin, _Activity.NUMBERS)
         if self.numbers.is_overdue and not graphs.is_recording():
             self.check_numbers()
         if self._writer.state is not WriterState.COPYING or self._gradients.are_watched or graphs.is_recording():
             return
         if not self._engine.boundaries.may_be_crossed(len(self._engine.objects.optimizers)):
-            self._guarded(self._writer.seal_early)
+            self._guarded(self._writer.seal_early, _Activity.SNAPSHOTS)
 
     def at_backward(self, tensors: Sequence[torch.Tensor], *, is_of_loss: bool) -> None:
         """Handle the beginning of a backward from these tensors. ``is_of_loss``: it adds to the gradients."""
@@ -214,14 +248,14 @@ class Checkpointer(ReleasedCheckpointer):
         if is_of_loss and self._engine.phase == "live" and not graphs.is_recording():
             self._watch(lambda: self.numbers.at_backward(tensors))
         if self._engine.steps < self._hashes.until and not graphs.is_recording():
-            self._guarded(lambda: self._proof.note_loss(tensors))
+            self._guarded(lambda: self._proof.note_loss(tensors), _Activity.STEP_HASHES)
 
     def before_step(self, void: Sequence[int]) -> None:
         """Prepare for a change of the parameters. ``void``: captured steps that turned out not to be restorable."""
         if void:
             self._guarded(lambda: self._writer.withdraw(void))
         if self._writer.state is WriterState.COPYING:
-            self._guarded(self._writer.seal_if_done)
+            self._guarded(self._writer.seal_if_done, _Activity.SNAPSHOTS)
         if self._is_compared:
             self._guarded(self.divergence.changes.before_update)
 
@@ -242,14 +276,18 @@ class Checkpointer(ReleasedCheckpointer):
         self._schedule.stepped()
         self.divergence.changes.after_step()
         try:
-            if step <= self._hashes.until:
-                self._proof.note_step(step, self._contents.fingerprint(with_buffers=True))
-            self._hashes.poll()
-            if not self._engine.is_followed:
+            if step <= self._hashes.until or self._hashes.has_pending:
+                self._guarded(lambda: self._hash_step(step), _Activity.STEP_HASHES)
+            if not (self._engine.is_followed or device_waits.has_device()):
                 self._schedule.saves.stepped()
         finally:  # the other ranks wait for this one's findings
             self._proof.stepped()
         self.replays.stepped(step)
+
+    def _hash_step(self, step: int) -> None:
+        if step <= self._hashes.until:
+            self._proof.note_step(step, self._contents.fingerprint(with_buffers=True))
+        self._hashes.poll()
 
     def wants_head(self, step: int) -> bool:
         """Return whether the boundary after this step must be at the head of the loop."""
@@ -278,7 +316,7 @@ class Checkpointer(ReleasedCheckpointer):
         self._report.compared(f"the program lets its replicas differ: {reason}", armed=False)
 
     def _watch(self, work: Callable[[], None]) -> None:
-        self._guarded(work)
+        self._guarded(work, _Activity.NUMBERS)
         found = self.numbers.take_found()
         if found is not None:
             self._guarded(self.before_bad_end)
@@ -306,7 +344,7 @@ class Checkpointer(ReleasedCheckpointer):
         if self._engine.outside():
             models, player = len(self._engine.objects.roots), self.replays.player
             if self._writer.state is WriterState.COPYING and not models:
-                self._guarded(self._writer.seal)
+                self._guarded(self._writer.seal, _Activity.SNAPSHOTS)
             if player is not None and models < player.models:
                 player.forget()
 
@@ -315,7 +353,7 @@ class Checkpointer(ReleasedCheckpointer):
         end_s = time.monotonic() + SETTLE_S
         while self._writer.state is WriterState.COPYING and time.monotonic() < end_s:
             time.sleep(POLL_S)
-            self._guarded(self._writer.seal_if_done)
+            self._guarded(self._writer.seal_if_done, _Activity.SNAPSHOTS)
         self._watch(lambda: self.numbers.check(waits=False))
 
     # -- taking a snapshot ---------------------------------------------------------------------------------------------
@@ -323,6 +361,8 @@ class Checkpointer(ReleasedCheckpointer):
     def _urgency(self, step: int, state: WriterState) -> Urgency:
         """Return what the schedule says. Until memory is requested, each boundary is due, to measure the state."""
         urgency = self._schedule.urgency(step)
+        if self.retry.is_suspended and urgency is not Urgency.FORCED:
+            return Urgency.NONE
         return Urgency.WANTED if urgency is Urgency.NONE and state is WriterState.UNSIZED else urgency
 
     def _take(self, step: int, moment: Moment, urgency: Urgency) -> None:
@@ -336,16 +376,19 @@ class Checkpointer(ReleasedCheckpointer):
         if is_ready and self._engine.is_protected:
             self._schedule.tried()
             with profiled("lmres::capture"):
-                self._guarded(lambda: self._writer.capture(step, functools.partial(self._collect, moment)))
+                self._guarded(
+                    lambda: self._writer.capture(step, functools.partial(self._collect, moment)), _Activity.SNAPSHOTS
+                )
                 self.at_work()
 
     def _force(self, step: int, moment: Moment, *, waits_for_copies: bool) -> bool:
         """Wait until the vault has this step, at most as long as a pause. Return whether it has."""
-        began_s, collect = time.monotonic(), functools.partial(self._collect, moment)
+        self._guarded(device_waits.wait_for_device)
+        began_s = time.monotonic()
         while self._engine.is_protected and self._writer.nonfinite_step != step:
-            if self._guarded(lambda: self._writer.poll_forced(step, collect, waits_for_copies=waits_for_copies)):
+            if self._poll_forced(step, moment, waits_for_copies=waits_for_copies):
                 return True
-            if time.monotonic() >= began_s + self._pause.limit_s:
+            if _Activity.SNAPSHOTS in self._resting or time.monotonic() >= began_s + self._pause.limit_s:
                 break
             self._report.alive()
             time.sleep(POLL_S)
@@ -357,10 +400,23 @@ class Checkpointer(ReleasedCheckpointer):
             raise CanNotSave(self._objected)
         if self._writer.nonfinite_step == step:
             raise CanNotSave(f"the state of step {step} has infinite or NaN values")
-        return self._writer.poll_forced(step, functools.partial(self._collect, moment), waits_for_copies=True)
+        if self._poll_forced(step, moment, waits_for_copies=True):
+            return True
+        if _Activity.SNAPSHOTS in self._resting or not self._engine.is_protected:
+            raise CanNotSave(self.retry.reason or "its state is not protected")
+        return False
 
-    def _guarded(self, work: Callable[[], object]) -> object:
-        """Run internal code and return its result, or None if it fails."""
+    def _poll_forced(self, step: int, moment: Moment, *, waits_for_copies: bool) -> bool:
+        """Advance a forced snapshot, and return whether it is done. It is tried even during a backoff."""
+        self._resting.discard(_Activity.SNAPSHOTS)
+        collect = functools.partial(self._collect, moment)
+        poll = functools.partial(self._writer.poll_forced, step, collect, waits_for_copies=waits_for_copies)
+        return bool(self._guarded(poll, _Activity.SNAPSHOTS))
+
+    def _guarded(self, work: Callable[[], object], activity: _Activity | None = None) -> object:
+        """Run internal code and return its result, or None if it fails. Without an activity, that ends protection."""
+        if self._resting and activity in self._resting:
+            return None
         try:
             return self._engine.guarded(work)
         except VaultAway:  # this capture is lost; a later one goes to the next vault
@@ -370,8 +426,12 @@ class Checkpointer(ReleasedCheckpointer):
             pass_on(error)
             with self._engine.ours:
                 self._writer.abandon()
-                is_ours = isinstance(error, LmresError)
-                self._engine.give_up(str(error) if is_ours else f"the capture failed: {describe(error)}")
+                if activity is None or is_permanent(error):
+                    self._engine.give_up(reason_of(error))
+                else:
+                    self._resting.add(activity)
+                    self._collector.forget()
+                    self.retry.failed(error)
         return None
 
     # -- the program's state -------------------------------------------------------------------------------------------

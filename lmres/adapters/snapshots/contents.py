@@ -35,7 +35,7 @@ from lmres.adapters.program.outputs import places
 from lmres.adapters.program.registry import KINDS
 from lmres.adapters.program.route import Route
 from lmres.adapters.program.structure import Structure, StructureChange
-from lmres.adapters.proof.step_hashes import awaited, hash_of_batch
+from lmres.adapters.proof.step_hashes import hash_of_batch
 from lmres.adapters.replay import machine
 from lmres.adapters.snapshots.captured import FIRST_GRAPH, FIRST_RNG, GRAPH, SetUpNotes, SnapshotNotes
 from lmres.adapters.spi.registry import framework_of, managed
@@ -144,7 +144,7 @@ class ProgramContents:
                 self.sources.note_new_epoch()
             self._epoch_began = engine.steps
         if self.sources.are_stale:
-            batch = functools.cache(lambda: awaited(hash_of_batch(arguments)))
+            batch = functools.cache(lambda: hash_of_batch(arguments))
             self.sources.watch(self.walk(scopes(frame), []), batch)
         self.sources.at_forward()
 

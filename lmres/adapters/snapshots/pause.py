@@ -10,6 +10,7 @@ For a rehearsal the worker goes on for some steps after it has saved the step, a
 import time
 from collections.abc import Callable
 
+from lmres.adapters.runtime import device_waits
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.errors import VaultAway
 
@@ -66,6 +67,7 @@ class WorkerPause:
                 agent.paused(requested)
                 has_reported = True
             elif requested == step and not has_reported:
+                began_s += device_waits.wait_for_device()
                 has_reported = self._save(step, save)
             if now_s - marked_s >= _MARK_S:
                 marked_s = now_s

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from enum import Enum, auto
 
 from lmres.adapters.proof import ranks
+from lmres.adapters.runtime import device_waits
 from lmres.adapters.snapshots.meter import INNER_CALL_S, STEP_S, Meter
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.protocol.coordinator import AgreedSteps
@@ -60,6 +61,7 @@ class SnapshotSchedule:
         self._settings, self._vault, self._on_intervals = settings, vault, on_intervals
         self._agreed: AgreedSteps | None = None
         self._is_requested = False
+        self._requested_step = 0
         self._may_force = True  # not after a wait in vain, until a snapshot is sealed again
         self._steps = 0  # since the last capture began
         self._is_measuring = False  # the time before the first capture says nothing about a step
@@ -84,7 +86,7 @@ class SnapshotSchedule:
             return Urgency.WANTED
         if step == self.saves.step:  # rank 0 has written the program's own checkpoint
             return Urgency.WANTED
-        if step == agreed.extra_step:  # some rank has missed a snapshot
+        if step == agreed.extra_step:  # some rank has missed a snapshot, or has asked for one
             return Urgency.WANTED
         return Urgency.NONE
 
@@ -139,6 +141,31 @@ class SnapshotSchedule:
 
     # -- requests to the group
 
+    def after_own_save(self, step: int) -> None:
+        """Have all ranks take a snapshot soon after the program has saved a checkpoint at this step."""
+        if not ranks.decides():
+            return
+        if device_waits.has_device():
+            self.request_from_group(step)
+        else:  # no rank can finish its next step before this one joins it
+            self.saves.announce(step + 1)
+            self._request_step(step + 1)
+
+    def request_from_group(self, step: int) -> None:
+        """Have all ranks take a snapshot shortly after this step, unless one is due by then anyway."""
+        extra_step = self.pace.extra_step(step, self._step_s())
+        if extra_step is not None and max(self._vault.agreed.extra_step, self._requested_step) <= step:
+            self._request_step(extra_step)
+
+    def _request_step(self, step: int) -> None:
+        """Ask through the vaults. A rank that hears of it too late reports a miss, and so asks for a later step."""
+        if step > self._requested_step:
+            self._requested_step = step
+            self._vault.report(Missed(0, extra_step=step))
+
+    def _step_s(self) -> float:
+        return self.pace.choice.step_s or self.meter.since_s / max(1, self._steps)
+
     def has_news(self) -> bool:
         """Return whether steps have become too slow for the interval, or the cost is stale. Then call ``send_pace``."""
         since_s = self.meter.since_s
@@ -158,17 +185,17 @@ class SnapshotSchedule:
             return due
         return self._last_step if self._held_by != self._vault.pid else 0
 
-    def report_missed(self, missed: int, step: int, *, is_put_off: bool) -> None:
+    def report_missed(self, missed: int, step: int, *, is_put_off: bool, is_suspended: bool = False) -> None:
         """At the boundary of ``step``, have the other ranks drop a ``missed`` one, and ask for an extra step as soon as
-        a buffer is free. ``is_put_off``: the state is unfit for a snapshot, which the user learns in another way."""
+        a buffer is free. ``is_put_off``: the state is unfit for a snapshot, which the user learns in another way.
+        ``is_suspended``: this rank could not capture an extra step yet."""
         pace, vault = self.pace, self._vault
-        step_s = pace.choice.step_s or self.meter.since_s / max(1, self._steps)
         if self._last_step > 0 and not self._has_reported_overdue:
-            self._watch_shortage(step, is_put_off=is_put_off)
-        extra_step = pace.extra_step(step, step_s)
+            self._watch_shortage(step, is_put_off=is_put_off or is_suspended)
+        extra_step = pace.extra_step(step, self._step_s())
         if extra_step is None or missed == self._replaced_miss:
             return
-        if vault.has_grant():
+        if vault.has_grant() and not is_suspended:
             self._replaced_miss = missed
             vault.report(Missed(step, extra_step=extra_step))
         elif missed != self._reported_miss:

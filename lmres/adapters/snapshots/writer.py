@@ -113,6 +113,7 @@ class SnapshotWriter:
         divergence: Divergence,
         *,
         topology: str,
+        on_sealed: Callable[[], None],
     ) -> None:
         self.copier = Copier()
         self.nonfinite_step = -1
@@ -120,6 +121,7 @@ class SnapshotWriter:
         self._engine, self.vault, self._report = engine, vault, report
         self._schedule, self._hashes, self._numbers, self._topology = schedule, hashes, numbers, topology
         self._divergence = divergence
+        self._on_sealed = on_sealed
         self._reservation = _Reservation()
         self._capture: _Capture | None = None
         self._sealed: deque[int] = deque(maxlen=MAX_SEALED)
@@ -275,6 +277,7 @@ class SnapshotWriter:
             framework = next((f for f in map(framework_of, self._engine.objects.roots) if f is not PLAIN), PLAIN)
             self._report.armed(framework.name, ["model", "optimizer", "rng", "loader", "program"], self._remarks)
         self._sealed.append(capture.step)
+        self._on_sealed()
         self._schedule.sealed(blocking_s=blocking_ms / 1000, beside_s=copied.beside_s)
         self._report.captured(capture.step, capture.layout.total_bytes, blocking_ms)
         return True
@@ -298,7 +301,8 @@ class SnapshotWriter:
             self._schedule.withdrawn(step)
 
     def abandon(self) -> None:
-        """Forget the present capture."""
+        """Forget the present capture. The next one uses its buffer."""
+        self.copier.abandon()
         self._capture = None
 
 

@@ -11,13 +11,25 @@ from lmres.adapters.interpose import training_thread
 class Counted:
     """Stands for an iterator, or for the ``get`` of a queue. ``on_end``: called when the program has dropped it."""
 
-    __slots__ = ("__weakref__", "at_forward", "feeds", "first_batch", "on_end", "since", "source", "taken")
+    __slots__ = (
+        "__weakref__",
+        "at_forward",
+        "feeds",
+        "first_batch",
+        "first_sketch",
+        "on_end",
+        "since",
+        "source",
+        "taken",
+    )
 
     def __init__(self, source: Any, since: int, on_end: Callable[[int], None]) -> None:
         self.source, self.on_end = source, on_end
         self.since = since
         """The completed steps when the count began, at a forward. -1: the count says nothing about its place."""
         self.taken = self.at_forward = self.first_batch = 0
+        self.first_sketch = 0
+        """Identifies the first batch up to rounding errors, if it has floats on a GPU."""
         self.feeds: list[Counted] = []
         """The counted iterators from which this one may take its items directly, past their stand-ins."""
 

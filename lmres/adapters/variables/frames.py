@@ -20,7 +20,7 @@ from types import CellType, CodeType, FrameType
 from typing import Any, BinaryIO, cast
 
 from lmres.adapters.variables.bytecode import ITERATOR_SLOTS, flow_of
-from lmres.errors import CaptureError
+from lmres.errors import UnsupportedState
 from lmres.system import python_support
 
 MISSING: Any = type("Missing", (), {"__repr__": lambda _: "(absent)"})()
@@ -198,7 +198,7 @@ def _record(frame: FrameType) -> int:
 def _first_slot(frame: FrameType) -> int:
     header = _header_bytes()
     if header is None:
-        raise CaptureError(f"the frames of this Python ({sys.version.split()[0]}) have an unknown layout")
+        raise UnsupportedState(f"the frames of this Python ({sys.version.split()[0]}) have an unknown layout")
     return _record(frame) + header
 
 

@@ -47,7 +47,7 @@ class Described(NamedTuple):
     raw: bytes | None = None
     """The values of a small constant, only in the baseline. The first round of a loop may have made it."""
     subclass: str = ""
-    """The class of a tensor that differs from a plain one only by ``__torch_function__``."""
+    """The class of a tensor that differs from a plain one only by ``__torch_function__`` and attributes."""
 
 
 class Tensors:
@@ -79,12 +79,14 @@ class Tensors:
             self.describe(node, plain)
             if node.kind is Kind.TENSOR:
                 node.data += [None, label_of(type(tensor))]
+                node.names = list(vars(tensor))
+                node.values = list(vars(tensor).values())
             return
         if id(tensor) in self._kept_ids:
             holds, where = ValueSource.KEPT, self._kept_ids[id(tensor)]
         elif not _has_values(tensor) or (self._scratch and _storage(tensor) in self._scratch):
-            is_left = node.first is not None or self._is_first or tensor.is_meta or _storage(tensor) in self._scratch
-            node.kind = Kind.INERT if is_left or is_freed(tensor) else Kind.UNKNOWN
+            is_left = node.first is not None or self._is_first or tensor.is_meta or is_freed(tensor)
+            node.kind = Kind.INERT if is_left or _storage(tensor) in self._scratch else Kind.UNKNOWN
             return
         elif (base := self._base_of(tensor)) is not None:
             holds, where, node.items = ValueSource.VIEW, [list(tensor.stride()), tensor.storage_offset()], [base]
@@ -207,11 +209,11 @@ def _has_graph(tensor: torch.Tensor) -> bool:
 
 
 def _is_thin_subclass(tensor: torch.Tensor) -> bool:
-    """Return whether a tensor has a class with its own ``__torch_function__``, and no state beside its values."""
+    """Return whether a tensor has a class with its own ``__torch_function__``, and plain values beneath it."""
     kind = type(tensor)
     if kind is torch.Tensor or kind.__torch_dispatch__ is not torch.Tensor.__torch_dispatch__:
         return False
-    return not (issubclass(kind, torch.nn.Parameter) or vars(tensor) or _has_values(tensor))
+    return not (issubclass(kind, torch.nn.Parameter) or _has_values(tensor))
 
 
 def _has_values(tensor: torch.Tensor) -> bool:

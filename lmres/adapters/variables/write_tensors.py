@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from lmres.adapters.capture.tensors import DTYPES, as_bytes, core, spec_of
+from lmres.adapters.capture.tensors import DTYPES, as_bytes, core, is_freed, spec_of
 from lmres.adapters.capture.transfer import copy_all
 from lmres.adapters.variables import names
 from lmres.adapters.variables.baseline import version_of
@@ -73,6 +73,8 @@ class TensorWriter:
         """Return a tensor with the stored values: ``live`` if it may be changed ``in_place``. ``keeps_shape``: its
         shape follows from a new setting. ``rebinds``: the program is about to use this very object."""
         described = Described(*node.data)
+        if isinstance(live, torch.Tensor) and is_freed(live):
+            live = None
         is_place = isinstance(live, torch.Tensor) and list(live.shape) == described.shape
         if in_place and is_place and described.where[1] is None and described.is_sharded != (spec_of(live) is not None):
             self.shards[described.where[0]] = live  # another number of ranks may have another layout

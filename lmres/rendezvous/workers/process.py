@@ -162,7 +162,7 @@ class Reported:
                 self.unwatched = "" if message.armed else message.reason[:500] or "unknown"
                 if message.signal and message.stacks_fd >= 0:
                     self.stacks = message.signal, message.stacks_fd
-            case messages.ProtectionLost():
+            case messages.ProtectionLost(is_final=True):
                 self.unprotected = True
             case messages.KeptOpen():
                 self.kept_open = message.checksums

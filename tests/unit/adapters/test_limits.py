@@ -4,6 +4,7 @@ import threading
 import time
 
 import pytest
+import torch
 
 from lmres.adapters.program import limits
 from lmres.adapters.program.limits import Limits, TookTooLong
@@ -38,6 +39,14 @@ def test_the_programs_own_code_is_not_interrupted(limit: Limits) -> None:
 def test_a_signal_handler_of_the_program_is_kept(limit: Limits) -> None:
     with Limits(0.05):
         time.sleep(0.2)
+
+
+def test_waiting_for_another_rank_does_not_count(limit):
+    store = torch.distributed.TCPStore("127.0.0.1", 0, is_master=True)
+    other_rank = torch.distributed.TCPStore("127.0.0.1", store.port)
+    threading.Timer(1.5, other_rank.set, ("vote", "yes")).start()
+    with limit:
+        assert store.get("vote") == b"yes"
 
 
 def _spin(seconds: float) -> None:

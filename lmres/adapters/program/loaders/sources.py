@@ -16,6 +16,8 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, NamedTuple
 
 from lmres.adapters.capture import rng
+from lmres.adapters.proof.batch_sketch import sketches_match
+from lmres.adapters.proof.step_hashes import Number, awaited, sketch_of
 from lmres.adapters.spi.engine import Position
 from lmres.adapters.variables import frames, opaque, views
 from lmres.adapters.variables.bytecode import flow_of
@@ -41,6 +43,12 @@ class SourceCount(NamedTuple):
     taken: int
     at_forward: int
     first_batch: int
+    first_sketch: int = 0
+
+    def began_like(self, counted: Counted) -> bool:
+        """Return whether a source of this process is known to have given the same first batch."""
+        is_equal = counted.first_batch == self.first_batch != 0
+        return is_equal or sketches_match(counted.first_sketch, self.first_sketch)
 
 
 class Sources:
@@ -60,7 +68,7 @@ class Sources:
         for each in self._counted.values() if self._counted else ():
             each.at_forward = each.taken
 
-    def watch(self, found: Walk, batch: Callable[[], int]) -> None:
+    def watch(self, found: Walk, batch: Callable[[], Number]) -> None:
         """Count the sources of this walk from now on. ``batch``: returns the hash of the batch of this forward."""
         self.are_stale, new = False, {}
         for index, holder, place in _held(found.graph):
@@ -70,7 +78,8 @@ class Sources:
             if _put(found, index, holder, place, counted) and known is None:
                 new[index] = self._counted[id(source)] = counted
         for index, counted in new.items():
-            counted.first_batch = batch()
+            counted.first_batch = awaited(batch())
+            counted.first_sketch = sketch_of(batch())
             inner = (at for at, _ in opaque.inside(found.graph, [index]) if at != index and at in new)
             counted.feeds = [new[at] for at in inner if not opaque.is_queue(found.graph[at])]
 
@@ -83,7 +92,7 @@ class Sources:
         held = [(places[key], each) for key, each in self._counted.items() if key in places and each.since >= 0]
         held.sort(key=lambda pair: -len(list(opaque.inside(found.graph, [pair[0]]))))  # one may take from another
         return [
-            SourceCount(at, each.since, each.taken, each.at_forward, each.first_batch)
+            SourceCount(at, each.since, each.taken, each.at_forward, each.first_batch, each.first_sketch)
             for at, each in held
             if each.taken >= (max(1, self._engine.steps - each.since - 1) if opaque.is_queue(found.graph[at]) else 0)
         ]
@@ -94,7 +103,7 @@ class Sources:
         The set-up may have moved it to the program's own checkpoint of ``own_step``. Then it has begun with another
         batch, and the items until that step are estimated from those of a step."""
         mine, rate = self._counted.get(id(source)), then.at_forward / max(1, step - 1 - then.since)
-        began_alike = mine is not None and mine.first_batch != 0 and mine.first_batch == then.first_batch
+        began_alike = mine is not None and then.began_like(mine)
         is_moved = own_step > then.since and not began_alike
         before_forward = max(0, round(rate) - (then.taken - then.at_forward))
         made = mine.taken if mine is not None else -before_forward
@@ -109,7 +118,7 @@ class Sources:
         mine = self._counted.get(id(source))
         if mine is None or mine.since != then.since or not (mine.first_batch and then.first_batch):
             return False
-        return mine.first_batch != then.first_batch
+        return not then.began_like(mine)
 
     def take(self, source: Any, count: int, name: str, alive: Callable[[], None]) -> tuple[str, str]:
         """Take so many items. Return why the source is not at its place, and a doubt; each may be empty."""
@@ -150,7 +159,8 @@ class Sources:
                 inner = (found.objects[at] for at, _ in opaque.inside(found.graph, [places[key]]) if at != places[key])
                 iterators = (each for each in inner if hasattr(type(each), "__next__"))
                 counted.feeds = [self._counted[id(each)] for each in iterators if id(each) in self._counted]
-            _, counted.since, counted.taken, counted.at_forward, counted.first_batch = known.get(key, (0, -1, 0, 0, 0))
+            then = known.get(key, SourceCount(node=0, since=-1, taken=0, at_forward=0, first_batch=0))
+            _, counted.since, counted.taken, counted.at_forward, counted.first_batch, counted.first_sketch = then
 
 
 def _get(source: queue.Queue[object], alive: Callable[[], None]) -> object:

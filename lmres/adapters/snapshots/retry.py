@@ -1,0 +1,60 @@
+"""Suspend snapshots after a failure that may pass, and try again with an exponential backoff."""
+
+import time
+from collections.abc import Callable
+
+from lmres.adapters.program.limits import TookTooLong
+from lmres.adapters.runtime.reporter import Reporter
+from lmres.errors import LmresError, UnsupportedState, VaultError
+from lmres.system.torch_names import describe
+
+FIRST_DELAY_S = 2.0
+MAX_DOUBLINGS = 7
+
+
+def is_permanent(error: Exception) -> bool:
+    """Return whether each later capture would fail in the same way. The caller handles ``VaultAway`` first."""
+    return isinstance(error, (UnsupportedState, VaultError))
+
+
+def reason_of(error: Exception) -> str:
+    return str(error) if isinstance(error, LmresError) else f"the capture failed: {describe(error)}"
+
+
+class CaptureRetry:
+    """The backoff of one worker. It reports only the first failure of a series; the agent reports the recovery.
+
+    Attributes:
+        reason: Why the last attempt failed. Empty once a snapshot has succeeded again.
+        is_suspended: Whether a backoff is running, during which no periodic snapshot is taken.
+    """
+
+    def __init__(self, report: Reporter, clock: Callable[[], float] = time.monotonic) -> None:
+        self.reason = ""
+        self.is_suspended = False
+        self._report = report
+        self._clock = clock
+        self._failures = 0
+        self._retry_at_s = 0.0
+
+    def failed(self, error: Exception) -> None:
+        if not self.reason:
+            self._report.off(f"{reason_of(error)}. Snapshots will be retried", is_final=False)
+        self.reason = reason_of(error)
+        # An attempt that times out blocks the training, so such attempts must be rarer.
+        first_delay_s = error.seconds if isinstance(error, TookTooLong) else FIRST_DELAY_S
+        self._retry_at_s = self._clock() + first_delay_s * 2 ** min(self._failures, MAX_DOUBLINGS)
+        self._failures += 1
+        self.is_suspended = True
+
+    def resume_if_due(self) -> bool:
+        """End the backoff if its time is over. Return whether this call has ended it."""
+        is_due = self.is_suspended and self._clock() >= self._retry_at_s
+        if is_due:
+            self.is_suspended = False
+        return is_due
+
+    def succeeded(self) -> None:
+        if not self.is_suspended:
+            self.reason = ""
+            self._failures = 0
