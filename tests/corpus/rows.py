@@ -195,6 +195,7 @@ FORMS = [
     *own("forms", "communication_hooks.py", "error_feedback", ranks=2, kills=()),
     *own("forms", "compressed_logs.py", edge=24, needs_files=True, varies=["log.*"]),
     *own("forms", "library_habits.py", "indices, stream, rollout", edge=24, needs_files=True, kills=()),
+    *own("forms", "library_data.py", "objects, poisson, poisson_workers", edge=25, needs_files=True),
     *own("forms", "followed_sweep.py", ranks=2, needs_files=True),
 ]
 # Only an agent stops rank 0 before optuna records the error of its peer.

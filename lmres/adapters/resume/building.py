@@ -93,6 +93,7 @@ class Builder:
         self._has_own_model = _makes_model(captured)
         self._arrays: list[tuple[Any, Any]] = []
         self._batches: list[Any] = []
+        self._has_seen_forward = False
         self._classes: set[type] = set()
         self._agreements = itertools.count()
         self._compiling = contextlib.ExitStack()
@@ -160,6 +161,9 @@ class Builder:
 
     def at_forward(self, frame: FrameType, arguments: Arguments) -> None:
         self._sandbox.note_forward()
+        if not self._has_seen_forward:
+            self._has_seen_forward = True
+            self._final.note_first_forward()
         if self._later is None:
             self._batches += leaves((*arguments[0], *arguments[1].values()), 3)
             self._contents.watch_sources(frame, arguments)

@@ -165,6 +165,9 @@ class ProgramWriter(VariableWriter):
         """See ``WriteRules.in_place``."""
         self._rules.in_place = {id(each): each for each in objects}
 
+    def note_first_forward(self) -> None:
+        self._writer.note_first_forward()
+
     def has_taken(self, thing: object) -> bool:
         return self._writer.has_taken(thing)
 

@@ -63,7 +63,7 @@ _CALLBACK = re.compile(r"_?(on|log|save|write|flush|upload|push)(_|$)")
 _SAVERS = {("torch.serialization", "save"): "f", ("safetensors.torch", "save_file"): "filename"}
 _WRITERS = {"torch.serialization": ("_open_zipfile_writer", 0), "safetensors.torch": ("serialize_file", 1)}
 """What the ``_SAVERS`` call to write a file without ``open``, each with the position of the path."""
-_OF_SET_UP = frozenset({"os.rename", "sys.settrace"})
+_OF_SET_UP = frozenset({"os.rename", "os.utime", "sys.settrace"})
 """The audit events that matter before the sandbox closes."""
 _DEBUGGERS = ("pdb", "bdb", "ipdb.__main__", "pudb", "debugpy.public_api")
 _LOOKS_AT_CALLER = frozenset(
@@ -134,6 +134,8 @@ class Sandbox:
         self._scratch = ScratchFiles()
         self.at_ends = self._scratch.at_ends
         self._muted_writers = contextlib.ExitStack()
+        self._touched: set[str] = set()
+        """Files of the loop whose modification time the setup has renewed."""
         self._saved: list[str] = []
         self._folders: list[str] = []
         """Those that a round has made."""
@@ -284,7 +286,7 @@ class Sandbox:
         if not isinstance(path, (str, bytes, os.PathLike)) or _is_cache(name := _absolute(path)):
             return False
         if self._stage != "closed":
-            return self._stage == "set-up" and self._is_of_loop(name)
+            return self._stage == "set-up" and (name in self._touched or self._is_of_loop(name))
         try:
             return os.lstat(name).st_mtime < self._since_s or (
                 Path(name).is_dir() and any(map(self._is_kept, Path(name).iterdir()))
@@ -370,6 +372,8 @@ class Sandbox:
         if self._stage != "closed" or threading.get_ident() in self._threads:
             if event == "os.rename" and self._replaces_kept_file(*arguments):
                 shutil.copy2(arguments[1], arguments[0])
+            elif event == "os.utime" and self._is_kept(arguments[0]):
+                self._touched.add(_absolute(arguments[0]))
         elif event == "open":
             if arguments[2] & (os.O_TRUNC | os.O_APPEND) and not self._is_opening and self._is_kept(arguments[0]):
                 self._refuse(f"writing {arguments[0]}")

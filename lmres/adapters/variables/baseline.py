@@ -112,6 +112,16 @@ def leaves(items: Iterable[Any], depth: int = 2) -> Iterator[Any]:
             yield from leaves(islice(_items(inner), 8), depth - 1)
 
 
+def objects_in(container: Any) -> Iterable[object]:
+    """Return the items of a long container and those of its records, unless a sample shows only plain data."""
+    sample = leaves(sample_of(container), 1) if container else ()
+    if not any(type(each).__module__ not in ("builtins", "torch", "numpy") for each in sample):
+        return ()
+    items = list(_items(container))
+    records = (each for each in items if issubclass(type(each), (*_SEQUENCES, dict)))
+    return [*items, *(part for record in records for part in _items(record))]
+
+
 def _signature(container: Any, sample: Sequence[object]) -> object:
     is_compared = len(container) <= COMPARED_ITEMS and not isinstance(container, (str, bytes))
     parts = [

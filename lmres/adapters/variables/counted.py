@@ -44,6 +44,12 @@ class Counted:
     def __call__(self, *args: object, **kwargs: object) -> object:
         return self._count(type(self.source).get(self.source, *args, **kwargs), self.feeds)
 
+    def put_in_queue(self, *args: object, **kwargs: object) -> object:
+        """Stand for the ``put`` of a queue. Items that the training thread sends to itself are not input data."""
+        if training_thread.is_current():
+            self.taken -= 1
+        return type(self.source).put(self.source, *args, **kwargs)
+
     def send(self, value: object) -> object:
         if value is not None:  # to read it again would need these values
             self.since = -1

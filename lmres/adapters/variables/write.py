@@ -12,7 +12,10 @@ Three graphs decide: the captured one, the baseline of that process (``first``),
 5. What cannot be written is left as it is. ``compare`` finds it afterwards.
 """
 
+import contextlib
+import copy
 import enum
+import functools
 import inspect
 import types
 from collections import deque
@@ -27,7 +30,7 @@ from lmres.adapters.capture.restore import OUT_OF_MEMORY
 from lmres.adapters.capture.tensors import DTYPES
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.variables import compare, frames, itertools_state, names, values, views
-from lmres.adapters.variables.baseline import digest_of_array, digest_of_tensor
+from lmres.adapters.variables.baseline import digest_of_array, digest_of_tensor, objects_in
 from lmres.adapters.variables.bytecode import flow_of
 from lmres.adapters.variables.counted import bare
 from lmres.adapters.variables.frames import MISSING
@@ -116,13 +119,48 @@ class _SetUps:
     def __init__(self, graph: Graph, rules: WriteRules, first: Graph | None, fresh: Walk | None) -> None:
         self._graph, self._rules = graph, rules
         self.first = first or []
-        self.fresh = fresh.graph if fresh is not None else []
+        self.fresh = list(fresh.graph) if fresh is not None else []
         self.objects = fresh.objects if fresh is not None else []
         """The object of each node of ``fresh``."""
         self.ids = set(map(id, self.objects))
         self._pairs = compare.pairs(first, fresh.graph) if first and fresh is not None else {}
         self.reserved = {id(self.objects[twin]) for twin in map(self.twin_of, graph) if twin is not None}
         """The ids of the objects that have a captured node of their own."""
+
+    @functools.cached_property
+    def dataset_items(self) -> set[int]:
+        """The ids of the objects in long containers that were not captured. A batch may consist of such objects, and
+        writing the captured batch into them would change the dataset."""
+        twins = (self.twin_of(node) for node in self._graph if node.kind is Kind.LONG)
+        return {id(each) for twin in twins if twin is not None for each in objects_in(self.objects[twin])}
+
+    def align_at_first_forward(self) -> None:
+        """Remove the differences between the baselines that exist only because they were taken at different moments.
+
+        The earlier one may be from the first forward, while ours is from before the loop. So a counter that is 1 there
+        and 0 here would look like a new setting whenever a snapshot has 1 too.
+        """
+        for index, twin in self._pairs.items():
+            first = self.first[index]
+            fresh = self.fresh[twin]
+            if not index or first.kind not in (Kind.OBJECT, Kind.SCOPE) or first.kind is not fresh.kind:
+                continue
+            if first.values == fresh.values and first.items == fresh.items:
+                continue
+            ours = fresh.parts()
+            differing = {
+                place: part
+                for place, part in first.parts().items()
+                if not is_node(part) and not same(part, ours.get(place, part))
+            }
+            if not differing:
+                continue
+            holder = self.objects[twin]
+            live = holder.variables() if first.kind is Kind.SCOPE else views.look(holder).parts()
+            fresh = self.fresh[twin] = copy.copy(fresh)
+            for place, part in differing.items():
+                if _is_same(part, live.get(place, MISSING)):
+                    fresh.set_parts([place], part)
 
     def twin_of(self, node: GraphNode) -> int | None:
         """Return the node of ``fresh`` that stands for this captured one, if both set-ups have made it."""
@@ -149,6 +187,8 @@ class _SetUps:
     def has_new_size(self, node: GraphNode, was: _Nodes) -> bool:
         """Return whether a container has other keys or another length because of a new setting."""
         if was.first is None or was.fresh is None or Kind.LONG in (was.first.kind, was.fresh.kind):
+            return False
+        if was.fresh.kind is not was.first.kind:  # the loop has replaced it before its first forward
             return False
         is_other = list(node.places()) == list(was.first.places()) != list(was.fresh.places())
         return is_other and bool(was.fresh.items or not self._is_of_first_round(node))
@@ -231,6 +271,10 @@ class GraphWriter:
             self._of_models |= found
             self._write(roots)
 
+    def note_first_forward(self) -> None:
+        """Call it when a warm-up iteration reaches the program's first forward."""
+        self._tried(self._set_ups.align_at_first_forward)
+
     def has_taken(self, thing: object) -> bool:
         """Return whether the last write has used this object for a captured one."""
         return id(thing) in self._taken
@@ -296,6 +340,8 @@ class GraphWriter:
         if index not in self._placed:
             twin = None if first is None else self._twin(node, first, live, was)
             if twin is None:
+                if node.kind is Kind.OBJECT and id(live) in set_ups.dataset_items:
+                    live = MISSING
                 is_free = id(live) not in self._taken and id(live) not in set_ups.reserved
                 target, like, nodes = live if is_free else MISSING, live, _Nodes()
             else:
@@ -540,7 +586,14 @@ class GraphWriter:
         is_built = id(live) in self._rules.in_place and not described.grad
         in_place = live is not MISSING and (is_old or is_member or described.is_parameter or is_built)
         target = live if in_place or rebinds or described.is_sharded else like
-        made = self._tensors.stored(index, node, target, in_place=in_place, keeps_shape=keeps_shape, rebinds=rebinds)
+        # The operations of a subclass may need its attributes, which a new tensor gets only afterwards.
+        with torch._C.DisableTorchFunctionSubclass() if described.subclass else contextlib.nullcontext():
+            made = self._tensors.stored(
+                index, node, target, in_place=in_place, keeps_shape=keeps_shape, rebinds=rebinds
+            )
+        if described.subclass:
+            attributes = {name: self._place(part, MISSING) for name, part in zip(node.names, node.values, strict=True)}
+            vars(made).update({name: value for name, value in attributes.items() if value is not MISSING})
         if described.is_parameter and made is not MISSING:
             made.requires_grad_(bool(described.grad))
         return made

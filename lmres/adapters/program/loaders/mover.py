@@ -160,6 +160,7 @@ class Mover:
         lacking = count - skipped + (1 if runs_out else 0)  # only one more fetch shows the end
         self._fetch(iterator, lacking, held if not is_same else [])
         mine, is_checked = _pass(iterator), not self.is_others and state is None and not place.is_over
+        mine.move.draws.clear()
         if mine.problem:
             self.differences.append(f"{_DIFFERS}: a loader worker could not load its state ({mine.problem})")
         elif is_checked and place.indices not in (0, mine.place(iterator).indices):
@@ -221,6 +222,8 @@ class Mover:
         move = PassMove(notes, rounds, skip if place.first or skipped else None, began_s=place.began_s)
         if not self.is_others:
             rng.set_rng(rng.unpack(place.made))
+            if state is None and not is_stream(iterator):
+                move.draws = {int(position): packed for position, packed in (place.draws or {}).items()}
         self._passes.move_next(move, place.indices if is_stream(iterator) else 0)
         type(iterator).__init__(iterator, loader, *([state] if streams.is_stateful(loader) else []))
         _pass(iterator).begin_at(skipped, origin, is_over=place.is_over)

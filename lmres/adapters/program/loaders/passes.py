@@ -22,6 +22,7 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter as LoaderIterator
 from lmres.adapters.capture import rng
 from lmres.adapters.interpose import patches, table, training_thread
 from lmres.adapters.program.loaders import streams
+from lmres.adapters.program.loaders.sampler_draws import SamplerDraws
 from lmres.adapters.program.loaders.streams import is_stateful
 from lmres.adapters.program.loaders.workers import Restart, Task, WorkerAnswer, WorkerNote
 from lmres.adapters.proof.step_hashes import hash_of_batch
@@ -54,6 +55,8 @@ class PassPlace(NamedTuple):
     is_in_thread: bool
     began_s: float = 0.0
     """When the pass began, in Unix seconds. 0 before format 12."""
+    draws: dict[int, bytes] | None = None
+    """See ``SamplerDraws.states``. None before format 12."""
 
 
 @dataclass(slots=True)
@@ -73,6 +76,8 @@ class PassMove:
     """A stream in a loader worker must not find checkpoints that were written after this time."""
     set_until: int = 0
     """If the pass has loaded a state, an error up to this batch may come from that."""
+    draws: dict[int, bytes] = field(default_factory=dict)
+    """The generator states with which the sampler repeats its draws, until the pass is at its place."""
 
 
 class Pass:
@@ -89,6 +94,7 @@ class Pass:
         self.delivered = self.asked = 0
         self.is_over = self.is_in_thread = False
         self.indices: object = None
+        self.draws = SamplerDraws()
         self.first_batch = 0
         """Of a stream, as a hash. One that is read again must begin with the same."""
         self.notes: dict[int, WorkerNote] = {}
@@ -105,6 +111,7 @@ class Pass:
             numbers = self.indices.tolist() if hasattr(self.indices, "tolist") else self.indices
             listed = numbers if isinstance(numbers, (list, tuple)) else [numbers]
             indices = zlib.crc32(repr([n for n in listed if type(n) is int or " at 0x" not in repr(n)]).encode())
+        noted = (self.notes[at].count * self.workers if at in self.notes else 0 for at in range(self.workers))
         return PassPlace(
             delivered=self.delivered,
             is_over=self.is_over,
@@ -117,6 +124,7 @@ class Pass:
             notes={worker: list(note) for worker, note in self.notes.items()},
             is_in_thread=self.is_in_thread,
             began_s=self.move.began_s or self.began_s,
+            draws=self.draws.states_from(min(noted, default=self.delivered) - 1),
         )
 
     def take_over(self, place: PassPlace) -> None:
@@ -133,8 +141,12 @@ class Pass:
     def skip(self, indices: Iterator[object], count: int) -> None:
         """Note the generators, and leave out so many indices."""
         self.first = rng.pack(rng.get_rng())
-        if last := deque(itertools.islice(indices, count), maxlen=1):
+        if not count:
+            return
+        if last := deque(itertools.islice(indices, count - 1), maxlen=1):
             self.indices = last[0]
+        self.draws.position = count - 1
+        self.indices = self.draws.draw(lambda: next(indices, self.indices), self.move.draws)
 
     def restore_sampler(self, place: PassPlace, loader: DataLoader) -> None:
         """Do so unless a new setting has changed the size of the batches or the kind of the sampler."""
@@ -310,7 +322,7 @@ class Passes:
                 return original(iterator)
             if not mine.first or mine.move.before_first is not None:
                 mine.begin_order()
-            indices = mine.indices = original(iterator)
+            indices = mine.indices = mine.draws.draw(lambda: original(iterator), mine.move.draws)
             mine.asked += 1
             return mine.task(iterator, indices) if mine.workers else indices
 

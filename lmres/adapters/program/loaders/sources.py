@@ -193,6 +193,7 @@ def _put(found: Walk, index: int, holder: int, place: Any, counted: Counted) -> 
     if opaque.is_queue(found.graph[index]):
         with contextlib.suppress(TypeError):  # it is written in C
             vars(source)["get"] = counted
+            vars(source)["put"] = counted.put_in_queue
             return True
     if not hasattr(type(source), "__next__") or kind is Kind.TUPLE:
         return False
