@@ -12,6 +12,7 @@ from tests.device import kit
         "every_element_counts_in_a_digest",
         "the_host_never_waits",
         "the_peak_stays",
+        "a_part_that_needs_a_whole_batch_waits_for_memory",
         "stand_ins_agree_and_keep_the_rules",
         "kernels_that_need_not_repeat_are_not_compared",
         "a_part_that_does_not_repeat_is_not_compared",

@@ -4,6 +4,7 @@ import itertools
 import sys
 import threading
 import warnings
+from unittest import mock
 
 import fakecuda
 import torch
@@ -122,6 +123,14 @@ def the_peak_stays():
         else:
             rank.assert_left_out("memory")
         del rank
+
+
+def a_part_that_needs_a_whole_batch_waits_for_memory():
+    rank = Rank(lambda: nn.BatchNorm1d(16))
+    with mock.patch.object(kernels.Room, "on", return_value=4096):
+        rank.train()
+    assert any("single sample" in reason for _, _, reason in rank.covered), rank.covered
+    assert rank.train().of_part(), rank.covered
 
 
 def stand_ins_agree_and_keep_the_rules():
