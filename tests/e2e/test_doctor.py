@@ -91,3 +91,12 @@ def test_each_trial_shows_the_real_error(tmp_path):
 def test_trials_that_hang_are_ended(tmp_path):
     code, found = doctor(tmp_path, planted=HANGS, limit_s=1)
     assert code == 1 and all("--trial-limit" in check["found"] for check in found.values()), found
+
+
+def test_the_gpu_trial_says_that_there_is_no_gpu():
+    command = [sys.executable, "-m", "lmres.cli.main", "doctor", "--gpu"]
+    env = os.environ | {"CUDA_VISIBLE_DEVICES": ""}
+    done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=300, check=False)
+    assert done.returncode == 1, done.stderr
+    assert "no GPU is available (CUDA_VISIBLE_DEVICES=)" in done.stdout
+    assert "ddp_resume" not in done.stdout

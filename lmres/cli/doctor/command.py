@@ -6,14 +6,14 @@ A check that raises an exception counts as failed. The others still run.
 import argparse
 import os
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import asdict
 
 from lmres.adapters.interpose.table import TABLE
 from lmres.cli.command import CommandOutput, between
-from lmres.cli.doctor import host, launch, memory, pairs, scheduler, trials
-from lmres.cli.doctor.finding import CheckResult
+from lmres.cli.doctor import gpu, host, launch, memory, pairs, scheduler, trials
+from lmres.cli.doctor.finding import CheckResult, run_checks
 from lmres.cli.doctor.run import check_compaction, check_run, store_answers
 from lmres.cli.run_selection import add_run_options, given_conf, given_run_id, select_run
 from lmres.drill.cluster import exit_on_signals
@@ -24,19 +24,6 @@ from lmres.rendezvous.options import endpoint_of_file
 from lmres.rendezvous.protocol.records import MAX_SLOT
 
 HELP = "check this host and the installed plugin; exit 1 if a check fails"
-
-
-def run_checks(checks: Mapping[str, Callable[[], CheckResult | dict[str, CheckResult]]]) -> dict[str, CheckResult]:
-    """Run each check. Some return several results by name. An exception becomes a failed result."""
-    findings: dict[str, CheckResult] = {}
-    for name, check in checks.items():
-        try:
-            found = check()
-        except Exception as error:
-            text = f"the check itself failed: {type(error).__name__}: {error}"
-            found = CheckResult("fail", text, "report this with the output of: lmres version")
-        findings |= {name: found} if isinstance(found, CheckResult) else found
-    return findings
 
 
 def render(findings: Mapping[str, CheckResult]) -> str:
@@ -68,11 +55,15 @@ def configure(parser: argparse.ArgumentParser) -> None:
     text = "over how many hosts that state is divided (default: 1, each host has all of it)"
     add("--sharded-over", metavar="HOSTS", type=hosts, help=text)
     add("--patches", action="store_true", help="check nothing; list what lmres replaces in a worker")
-    text = f"time limit of the trials (default: {trials.LIMIT_S:g}); 0: make none"
-    add("--trial-limit", metavar="SECONDS", type=between(float, 0, 3600, "s"), default=trials.LIMIT_S, help=text)
+    text = "instead of the other checks, try a recovery on all visible GPUs with DDP and FSDP2, and measure the cost"
+    add("--gpu", action="store_true", help=text)
+    text = f"time limit of the trials (default: {trials.LIMIT_S:g}, with --gpu {gpu.LIMIT_S:g}); 0: make none"
+    add("--trial-limit", metavar="SECONDS", type=between(float, 0, 3600, "s"), help=text)
 
 
-def _trials(policy: Policy | None, limit_s: float) -> CheckResult | dict[str, CheckResult]:
+def _trials(policy: Policy | None, limit_s: float | None) -> CheckResult | dict[str, CheckResult]:
+    if limit_s is None:
+        limit_s = trials.LIMIT_S
     if not limit_s:
         return CheckResult("skip", "nothing was tried (--trial-limit 0)")
     if "torch.distributed.elastic" not in sys.modules:
@@ -83,7 +74,19 @@ def _trials(policy: Policy | None, limit_s: float) -> CheckResult | dict[str, Ch
     return trials.run_trials(durable_directory(policy) if policy is not None else None, limit_s)
 
 
+def _gpu_trials(arguments: argparse.Namespace) -> dict[str, CheckResult]:
+    for option in ("policy", "hosts", "total_state_gib", "sharded_over", "patches", "rdzv_endpoint", "rdzv_id"):
+        if getattr(arguments, option):
+            raise ConfigError(f"--{option.replace('_', '-')}: has no effect with --gpu; run lmres doctor once for each")
+    if arguments.trial_limit == 0:
+        raise ConfigError("--trial-limit: found 0, with which --gpu would try nothing; give a longer time")
+    exit_on_signals()
+    return gpu.run_gpu_checks(arguments.trial_limit or gpu.LIMIT_S)
+
+
 def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
+    if arguments.gpu:
+        return _emit(_gpu_trials(arguments), output)
     if arguments.patches:
         rows = [{"targets": r.targets, "when": r.when, "purpose": r.purpose, "reason": r.reason} for r in TABLE]
         blocks = [[*r.targets, f"  when: {r.when}", f"  for:  {r.purpose}", f"  why:  {r.reason}"] for r in TABLE]
@@ -125,6 +128,11 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
             "hosts": lambda: pairs.check_hosts(endpoint, arguments.hosts) if arguments.hosts else {},
         }
     )
+    return _emit(findings, output)
+
+
+def _emit(findings: Mapping[str, CheckResult], output: CommandOutput) -> int:
+    """Print the results, and return the exit code."""
     failed = any(finding.status == "fail" for finding in findings.values())
     checks = [{"check": name, **asdict(finding)} for name, finding in findings.items()]
     output.emit({"ok": not failed, "checks": checks}, render(findings))

@@ -1,5 +1,6 @@
-"""The result of one check of ``lmres doctor``."""
+"""The result of one check of ``lmres doctor``, also if the check raises an exception."""
 
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Literal, TypeAlias
 
@@ -13,3 +14,16 @@ class CheckResult:
     status: Status
     found: str
     advice: str = ""
+
+
+def run_checks(checks: Mapping[str, Callable[[], CheckResult | dict[str, CheckResult]]]) -> dict[str, CheckResult]:
+    """Run each check. Some return several results by name. An exception becomes a failed result."""
+    findings: dict[str, CheckResult] = {}
+    for name, check in checks.items():
+        try:
+            found = check()
+        except Exception as error:
+            text = f"the check itself failed: {type(error).__name__}: {error}"
+            found = CheckResult("fail", text, "report this with the output of: lmres version")
+        findings |= {name: found} if isinstance(found, CheckResult) else found
+    return findings

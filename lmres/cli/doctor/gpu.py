@@ -1,0 +1,73 @@
+"""``lmres doctor --gpu``: try a recovery on all visible GPUs, with DDP and with FSDP2."""
+
+import platform
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+from lmres import __version__
+from lmres.cli.doctor import gpu_checks, host, launch
+from lmres.cli.doctor.finding import CheckResult, run_checks
+from lmres.drill.cluster import ClusterError, Node
+from lmres.drill.gpu.trial import STRATEGIES, GpuTrial, TrialTimeout, Workload, probe_machine
+from lmres.system.words import counted
+
+LIMIT_S = 285.0
+"""With the cleanup, the command ends within five minutes."""
+WORKLOAD = Workload()
+
+
+def run_gpu_checks(limit_s: float) -> dict[str, CheckResult]:
+    """Check the installation and the GPUs, and run the trials if those checks pass. Progress goes to stderr."""
+    deadline_s = time.monotonic() + limit_s
+    versions = f"lmres {__version__}, Python {platform.python_version()}, {platform.platform()}"
+    results = {"versions": CheckResult("ok", versions)}
+    with tempfile.TemporaryDirectory(prefix="lmres-doctor-") as name:
+        folder = Path(name)
+        results |= run_checks(
+            {"torch": launch.check_torch, "plugin": launch.check_plugin, "shared_memory": host.check_shared_memory}
+        )
+        try:
+            machine = probe_machine(folder, deadline_s)
+        except ClusterError as error:
+            results["gpus"] = _failure("the query of the GPUs", error, "check torch, and the driver with nvidia-smi")
+            return results
+        software = ", ".join(f"{part} {version}" for part, version in machine.versions.items())
+        results["gpu_software"] = CheckResult("ok" if machine.gpus else "skip", software)
+        results["gpus"] = gpu_checks.check_gpus(machine)
+        if any(result.status == "fail" for result in results.values()):
+            return results
+        ranks = len(machine.gpus)
+        for strategy in STRATEGIES:
+            print(f"lmres: trying a recovery with {strategy.upper()} on {counted(ranks, 'GPU')}", file=sys.stderr)
+            trial = GpuTrial(folder=folder, strategy=strategy, ranks=ranks, workload=WORKLOAD, deadline_s=deadline_s)
+            results |= run_checks({f"{strategy}_resume": partial(check_strategy, trial)})
+    return results
+
+
+def check_strategy(trial: GpuTrial, before_kill: Callable[[Node], None] | None = None) -> dict[str, CheckResult]:
+    """Run a trial, and return its results by name. For ``before_kill``, see ``GpuTrial.run_with_kill``."""
+    resume = f"{trial.strategy}_resume"
+    try:
+        baseline = trial.run_baseline()
+    except ClusterError as error:
+        advice = "check that torch and NCCL work on these GPUs; NCCL_DEBUG=WARN shows more"
+        return {resume: _failure("the baseline without protection", error, advice)}
+    try:
+        protected = trial.run_with_kill(before_kill)
+    except ClusterError as error:
+        return {resume: _failure("the protected run", error, gpu_checks.REPORT)}
+    return {
+        resume: gpu_checks.check_resume(baseline, protected),
+        f"{trial.strategy}_memory": gpu_checks.check_device_memory(baseline, protected),
+        f"{trial.strategy}_overhead": gpu_checks.check_overhead(baseline, protected),
+    }
+
+
+def _failure(what: str, error: ClusterError, advice: str) -> CheckResult:
+    if isinstance(error, TrialTimeout):
+        advice = f"if this host is slow or busy, raise --trial-limit; otherwise {advice}"
+    return CheckResult("fail", f"{what} failed: {error}", advice)

@@ -1,0 +1,109 @@
+"""Turn the measurements of ``lmres doctor --gpu`` into check results.
+
+A time never fails a check, because other jobs on the host can change it.
+"""
+
+import math
+from collections import Counter
+
+from lmres.cli.doctor.finding import CheckResult
+from lmres.cli.text import seconds, size_text
+from lmres.drill.gpu.reports import FinalState, Machine
+from lmres.drill.gpu.trial import RunResult
+
+MIN_FREE_BYTES = 2 << 30
+"""Room for the model, and for the buffers of NCCL and cuBLAS."""
+BUSY_BYTES = 2 << 30
+"""More than the driver and one CUDA context occupy on an idle GPU."""
+WEIGHT_TOLERANCE = 1e-4
+"""Relative to the norm of the weights. Rounding errors stay far below it, and one lost step exceeds it."""
+MEMORY_WARN_SHARE = 0.02
+MEMORY_FAIL_SHARE = 0.25
+OVERHEAD_WARN_SHARE = 0.05
+REPORT = "report this as a bug, with this whole table"
+_SELECT_IDLE = "select idle GPUs with CUDA_VISIBLE_DEVICES"
+
+
+def check_gpus(machine: Machine) -> CheckResult:
+    """Check that there are GPUs, and that the trial would not take the last memory from another job."""
+    selection = "" if machine.visible_devices is None else f" (CUDA_VISIBLE_DEVICES={machine.visible_devices})"
+    if not machine.gpus:
+        advice = "run this on a host with a GPU and a CUDA build of torch; lmres doctor without --gpu needs neither"
+        return CheckResult("fail", f"no GPU is available{selection}, so nothing was tried: {machine.error}", advice)
+    unusable = []
+    busy = []
+    for index, gpu in enumerate(machine.gpus):
+        used_bytes = gpu.total_bytes - gpu.free_bytes
+        if gpu.error:
+            unusable.append(f"cuda:{index} cannot be used: {gpu.error}")
+        elif gpu.free_bytes < MIN_FREE_BYTES:
+            unusable.append(f"cuda:{index} has {size_text(gpu.free_bytes)} free, and needs {size_text(MIN_FREE_BYTES)}")
+        elif used_bytes > BUSY_BYTES:
+            busy.append(f"cuda:{index} already has {size_text(used_bytes)} in use")
+    models = Counter(gpu.name if gpu.error else f"{gpu.name} with {size_text(gpu.total_bytes)}" for gpu in machine.gpus)
+    summary = ", ".join(f"{count} x {model}" for model, count in models.items()) + selection
+    found = "\n".join([summary, *unusable, *busy])
+    if unusable:
+        return CheckResult("fail", found, _SELECT_IDLE)
+    if busy:
+        return CheckResult("warn", found, f"another job may distort the times; {_SELECT_IDLE}")
+    return CheckResult("ok", found)
+
+
+def check_resume(baseline: RunResult, protected: RunResult) -> CheckResult:
+    """Check that the run stayed protected, resumed from a snapshot, and ended with the baseline's weights."""
+    for event in protected.events_named("protection_off"):
+        if "checkpoint" in event["parts"]:
+            return CheckResult("fail", f"snapshots were turned off: {event['reason']}", REPORT)
+    for event in protected.events_named("resume_degraded"):
+        return CheckResult("fail", f"the resume had the level {event['to']}, not exact: {event['reason']}", REPORT)
+    recoveries = protected.events_named("recovery_completed")
+    step = protected.events_named("generation_started")[-1]["resume_step"]
+    if not step or not recoveries or not recoveries[-1]["exact"]:
+        return CheckResult("fail", "the workers restarted, but made no exact resume from a snapshot", REPORT)
+    resumed = f"resumed from step {step} in {seconds(recoveries[-1]['total_s'])} s"
+    pairs = list(zip(baseline.final_states, protected.final_states, strict=True))
+    difference = max(_relative_difference(expected, actual) for expected, actual in pairs)
+    if difference > WEIGHT_TOLERANCE:
+        found = f"{resumed}, but the final weights differ from the baseline by {difference:.1e} of their norm"
+        return CheckResult("fail", found, REPORT)
+    if all(expected.digest == actual.digest for expected, actual in pairs):
+        return CheckResult("ok", f"{resumed}; the final state equals the baseline bit for bit")
+    return CheckResult("ok", f"{resumed}; the final weights equal the baseline within rounding ({difference:.1e})")
+
+
+def _relative_difference(expected: FinalState, actual: FinalState) -> float:
+    difference = math.dist(expected.weights, actual.weights) / math.hypot(*expected.weights)
+    return math.inf if math.isnan(difference) else difference
+
+
+def check_device_memory(baseline: RunResult, protected: RunResult) -> CheckResult:
+    """Compare each worker's device memory with the baseline, before the kill and after the resume."""
+    peaks = []
+    for report in [*protected.timings, *protected.final_states]:
+        expected = baseline.final_states[report.rank]
+        if report.contexts > expected.contexts:
+            found = f"rank {report.rank} has CUDA contexts on {report.contexts} GPUs instead of {expected.contexts}"
+            return CheckResult("fail", found, REPORT)
+        peaks.append((max(0, report.peak_bytes - expected.peak_bytes), expected.peak_bytes))
+    extra_bytes, baseline_bytes = max(peaks)
+    if not baseline_bytes:  # the backend cudaMallocAsync has no such counter
+        return CheckResult("skip", "torch's allocator has counted no device memory")
+    share = extra_bytes / baseline_bytes
+    found = f"{size_text(extra_bytes)} ({share:.1%}) above the baseline's peak of {size_text(baseline_bytes)} per GPU"
+    if share > MEMORY_FAIL_SHARE:
+        return CheckResult("fail", found, REPORT)
+    if share > MEMORY_WARN_SHARE:
+        return CheckResult("warn", found, f"a job that fills its GPUs may run out of memory; {REPORT}")
+    return CheckResult("ok", found)
+
+
+def check_overhead(baseline: RunResult, protected: RunResult) -> CheckResult:
+    """Compare the mean step times of the slowest ranks."""
+    baseline_ms = max(timing.step_ms for timing in baseline.timings)
+    protected_ms = max(timing.step_ms for timing in protected.timings)
+    share = protected_ms / baseline_ms - 1
+    found = f"{share:+.1%}: a step takes {protected_ms:.1f} ms with protection, and {baseline_ms:.1f} ms without"
+    if share > OVERHEAD_WARN_SHARE:
+        return CheckResult("warn", found, f"if the result is the same on an idle host, {REPORT}")
+    return CheckResult("ok", found)

@@ -1,0 +1,174 @@
+"""Run the GPU trial: train once without protection, and once with protection and a killed worker.
+
+This module only measures. ``lmres.cli.doctor.gpu_checks`` decides whether the results are acceptable.
+"""
+
+import json
+import os
+import shutil
+import signal
+import sys
+import time
+from collections.abc import Callable
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import TypeVar
+
+from lmres.drill.bench import WARM_S
+from lmres.drill.cluster import Cluster, ClusterError, Node, wait_until
+from lmres.drill.gpu.reports import FinalState, Machine, RankReport, Timing, parse_reports
+from lmres.observer.client import Observer, RunAddress
+from lmres.observer.events import EventFields
+
+PROBE = Path(__file__).with_name("probe.py")
+PROGRAM = Path(__file__).with_name("program.py")
+STRATEGIES = ("ddp", "fsdp2")
+POLICY = "schema_version: 1\ndetection: {health: {checks: []}}\n"
+"""The default policy, except that a full disk or a busy host does not quarantine the only node."""
+ENVIRONMENT = {
+    "NCCL_SOCKET_IFNAME": "lo",
+    "GLOO_SOCKET_IFNAME": "lo",
+    # NVIDIA's containers turn TF32 on. Its rounding would amplify differences in the order of a reduction.
+    "NVIDIA_TF32_OVERRIDE": "0",
+}
+LOG_LINES = 12
+
+R = TypeVar("R", bound=RankReport)
+
+
+class TrialTimeout(ClusterError):
+    """The trial has reached its deadline. The host may only be slow."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Workload:
+    """What ``program`` trains. By default its state has 100 MB, and a step takes 50 ms on a GPU with 2 GHz."""
+
+    device: str = "cuda"
+    width: int = 1024
+    blocks: int = 8
+    spin_cycles: int = 100_000_000
+    kill_step: int = 150
+    steps: int = 170
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RunResult:
+    """The reports of a run, by rank, and its agent's events. ``timings`` are from before the kill."""
+
+    timings: list[Timing]
+    final_states: list[FinalState]
+    events: list[EventFields]
+
+    def events_named(self, name: str) -> list[EventFields]:
+        return [event for event in self.events if event["event"] == name]
+
+
+def probe_machine(folder: Path, deadline_s: float) -> Machine:
+    """Describe the visible GPUs. ``deadline_s`` is on the monotonic clock. Raises ClusterError."""
+    with Cluster(folder / "probe") as cluster:
+        node = cluster.run("probe", [sys.executable, str(PROBE)])
+        _wait(node, "the list of GPUs", lambda: node.process.poll() == 0, deadline_s)
+        return parse_reports(node.log_lines(), Machine)[0]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GpuTrial:
+    """The two runs of one strategy. Each raises ClusterError if it fails, and always ends all its processes.
+
+    Attributes:
+        folder: For logs and temporary files. The caller removes it.
+        strategy: One of ``STRATEGIES``.
+        ranks: The number of workers, each with a GPU of its own.
+        deadline_s: When to give up, on the monotonic clock.
+    """
+
+    folder: Path
+    strategy: str
+    ranks: int
+    workload: Workload
+    deadline_s: float
+
+    def run_baseline(self) -> RunResult:
+        """Train without a policy, and so without snapshots or detection."""
+        with self._cluster("baseline", policy=None, max_restarts=0) as cluster:
+            (cluster.folder / "gate").touch()
+            node, timings = self._train_to_kill_step(cluster)
+            return self._finish(node, timings, generation=1)
+
+    def run_with_kill(self, before_kill: Callable[[Node], None] | None = None) -> RunResult:
+        """Train with protection, and kill the last rank. ``before_kill`` may inspect the node while it waits."""
+        with self._cluster("protected", policy=POLICY, max_restarts=1) as cluster:
+            node, timings = self._train_to_kill_step(cluster)
+            self._wait_until_recoverable(cluster, node)
+            if before_kill is not None:
+                before_kill(node)
+            os.kill(node.worker_pids(1)[-1], signal.SIGKILL)
+            (cluster.folder / "gate").touch()  # the other ranks now enter a collective with a dead peer
+            return self._finish(node, timings, generation=2)
+
+    def _cluster(self, name: str, *, policy: str | None, max_restarts: int) -> Cluster:
+        folder = self.folder / f"{self.strategy}-{name}"
+        folder.mkdir()
+        script = shutil.copy(PROGRAM, folder / "train.py")  # variables in the files of lmres are not captured
+        config = {**asdict(self.workload), "strategy": self.strategy, "gate": str(folder / "gate")}
+        return Cluster(
+            folder,
+            nnodes="1",
+            nproc=self.ranks,
+            max_restarts=max_restarts,
+            policy=policy,
+            env=ENVIRONMENT,
+            program=(str(script), json.dumps(config)),
+        )
+
+    def _train_to_kill_step(self, cluster: Cluster) -> tuple[Node, list[Timing]]:
+        node = cluster.start("trial", args={"--local-addr": "127.0.0.1"})
+        return node, self._wait_for_reports(node, Timing, f"step {self.workload.kill_step}", generation=1)
+
+    def _wait_until_recoverable(self, cluster: Cluster, node: Node) -> None:
+        """Give the node time for a complete snapshot and for warm workers. The recovery shows if one was missing."""
+        latest_s = time.monotonic() + WARM_S
+        with Observer(RunAddress(cluster.endpoint, cluster.run_id)) as observer:
+
+            def is_ready() -> bool:
+                leases = [entry.lease for entry in observer.read_leases().values()]
+                has_snapshot = any(lease and lease.keeping and lease.keeping.safe_step for lease in leases)
+                return (has_snapshot and cluster.is_warm(1)) or time.monotonic() > latest_s
+
+            _wait(node, "a complete snapshot", is_ready, self.deadline_s)
+
+    def _finish(self, node: Node, timings: list[Timing], *, generation: int) -> RunResult:
+        final_states = self._wait_for_reports(node, FinalState, "the last step", generation=generation)
+        _wait(node, "the end of the run", lambda: node.process.poll() == 0, self.deadline_s, generation)
+        return RunResult(timings=timings, final_states=final_states, events=node.events())
+
+    def _wait_for_reports(self, node: Node, kind: type[R], what: str, *, generation: int) -> list[R]:
+        def by_rank() -> dict[int, R]:
+            return {report.rank: report for report in parse_reports(node.log_lines(), kind)}
+
+        _wait(node, what, lambda: len(by_rank()) == self.ranks, self.deadline_s, generation)
+        return [report for _, report in sorted(by_rank().items())]
+
+
+def _wait(node: Node, what: str, condition: Callable[[], bool], deadline_s: float, generation: int = 1) -> None:
+    """Wait for the condition. Raises ClusterError if the node exits first, or the workers of ``generation`` fail."""
+
+    def describe(problem: str) -> str:
+        lines = [line for line in node.log_lines() if line.strip() and not line.startswith("report ")]
+        return "\n".join([problem, *lines[-LOG_LINES:]])
+
+    def is_met() -> bool:
+        exit_code = node.process.poll()  # read first: the node may exit just after it meets the condition
+        for plan in node.events("plan_committed", from_generation=generation):
+            if plan["failure_class"] != "none":
+                raise ClusterError(describe(f"unplanned failure before {what}: {plan['reason']}"))
+        if condition():
+            return True
+        if exit_code is not None:
+            raise ClusterError(describe(f"exit code {exit_code} while waiting for {what}"))
+        if time.monotonic() > deadline_s:
+            raise TrialTimeout(describe(f"the time limit expired while waiting for {what}"))
+        return False
+
+    wait_until(what, is_met, timeout_s=float("inf"))  # is_met enforces the deadline

@@ -1,0 +1,92 @@
+"""How ``lmres doctor --gpu`` rates its measurements."""
+
+import math
+import time
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from lmres.cli.doctor.gpu_checks import check_device_memory, check_gpus, check_overhead, check_resume
+from lmres.cli.main import main
+from lmres.drill.gpu import trial
+from lmres.drill.gpu.reports import FinalState, Gpu, Machine, Timing, parse_reports
+
+GIB = 1 << 30
+EVENTS = [
+    {"event": "generation_started", "resume_step": 64},
+    {"event": "recovery_completed", "exact": True, "total_s": 2.0},
+]
+
+
+def run_result(*events: dict[str, Any], step_ms: float = 50.0, **last_rank: Any) -> trial.RunResult:
+    state = FinalState(rank=0, peak_bytes=1000, contexts=1, digest="a", weights=(3.0, 4.0))
+    return trial.RunResult(
+        timings=[Timing(rank=0, step_ms=50.0), Timing(rank=1, step_ms=step_ms)],
+        final_states=[state, replace(state, rank=1, **last_rank)],
+        events=[*EVENTS, *events],
+    )
+
+
+@pytest.mark.parametrize(
+    ("protected", "status", "words"),
+    [
+        (run_result(), "ok", "bit for bit"),
+        (run_result(digest="b", weights=(3.0, 4.00001)), "ok", "rounding"),
+        (run_result(digest="b", weights=(3.0, 4.01)), "fail", "differ"),
+        (run_result(digest="b", weights=(3.0, math.nan)), "fail", "differ"),
+        (run_result({"event": "generation_started", "resume_step": 0}), "fail", "no exact resume"),
+        (run_result({"event": "resume_degraded", "to": "state", "reason": "another batch"}), "fail", "another batch"),
+        (run_result({"event": "protection_off", "parts": ["checkpoint"], "reason": "no memory"}), "fail", "no memory"),
+        (run_result({"event": "protection_off", "parts": ["corruption"], "reason": "one replica"}), "ok", "step 64"),
+    ],
+)
+def test_resume(protected: trial.RunResult, status: str, words: str) -> None:
+    result = check_resume(run_result(), protected)
+    assert result.status == status
+    assert words in result.found
+
+
+def test_device_memory() -> None:
+    assert check_device_memory(run_result(), run_result(peak_bytes=1010)).status == "ok"
+    assert check_device_memory(run_result(), run_result(peak_bytes=1100)).status == "warn"
+    assert check_device_memory(run_result(), run_result(peak_bytes=2000)).status == "fail"
+    assert check_device_memory(run_result(), run_result(contexts=2)).status == "fail"
+    before_kill = Timing(rank=0, step_ms=50.0, peak_bytes=2000)
+    assert check_device_memory(run_result(), replace(run_result(), timings=[before_kill])).status == "fail"
+
+
+def test_overhead_only_warns() -> None:
+    assert check_overhead(run_result(), run_result(step_ms=51.0)).status == "ok"
+    assert check_overhead(run_result(), run_result(step_ms=500.0)).status == "warn"
+
+
+@pytest.mark.parametrize(
+    ("free_gib", "error", "status"), [(79, "", "ok"), (40, "", "warn"), (1, "", "fail"), (0, "exclusive", "fail")]
+)
+def test_a_busy_gpu_is_named(free_gib: int, error: str, status: str) -> None:
+    idle = Gpu(name="H100", free_bytes=79 * GIB, total_bytes=80 * GIB)
+    result = check_gpus(Machine(versions={}, gpus=(idle, replace(idle, free_bytes=free_gib * GIB, error=error))))
+    assert result.status == status
+    assert ("cuda:1" in result.found) == (status != "ok")
+
+
+def test_a_report_is_found_after_other_output_and_may_hold_nan() -> None:
+    lines = ["step 10", 'NCCL INFO report FinalState {"rank": 1, "digest": "a", "weights": [NaN]}']
+    (report,) = parse_reports(lines, FinalState)
+    assert math.isnan(report.weights[0])
+
+
+def test_a_driver_that_hangs_runs_into_the_time_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    script = tmp_path / "hangs.py"
+    script.write_text("import time; time.sleep(600)")
+    monkeypatch.setattr(trial, "PROBE", script)
+    with pytest.raises(trial.TrialTimeout):
+        trial.probe_machine(tmp_path, deadline_s=time.monotonic())
+
+
+@pytest.mark.parametrize("option", ["--hosts=2", "--policy=policy.yaml", "--patches", "--trial-limit=0"])
+def test_an_option_that_would_be_ignored_is_refused(option: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["doctor", "--gpu", option]) == 64
+    assert option.partition("=")[0] in capsys.readouterr().err
