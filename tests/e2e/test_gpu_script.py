@@ -17,7 +17,7 @@ def test_the_parts_run_without_a_gpu() -> None:
         check=False,
     )
     assert done.returncode == 0, f"{done.stdout}\n{done.stderr}"
-    for words in ("bit for bit what was captured", "a flipped bit shows", "exactly as without a fault"):
+    for words in ("bit for bit what was captured", "a flipped bit shows", "equals the baseline bit for bit"):
         assert words in done.stdout
     assert "all parts worked" in done.stdout
 
@@ -40,6 +40,20 @@ def test_parts_for_cuda_run_on_the_simulated_device_and_print_a_table() -> None:
         "replay",
         "cases",
     }
+
+
+def test_parts_for_cuda_include_assumptions_that_the_simulated_device_meets() -> None:
+    done = subprocess.run(
+        ["bash", str(ROOT / "tests" / "gpu.sh"), "--simulated", "assumptions"],
+        env={**os.environ, "PYTHON": sys.executable},
+        capture_output=True,
+        text=True,
+        timeout=500,
+        check=False,
+    )
+    assert done.returncode == 0, f"{done.stdout}\n{done.stderr}"
+    assert "| collective_returns_before_peer_joins | yes |" in done.stdout
+    assert "| overwritten_graph_output_raises | needs a real GPU |" in done.stdout
 
 
 def test_a_part_that_fails_is_named_and_the_others_run() -> None:

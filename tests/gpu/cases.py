@@ -6,13 +6,12 @@ They are the tests with the mark ``gpus``. Their programs leave the simulated de
 from __future__ import annotations
 
 import os
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
-from tests.gpu.part import options, row
+from tests.gpu.part import count_gpus, options, row
 
 E2E = Path(__file__).parents[1] / "e2e"
 
@@ -42,17 +41,10 @@ class Cases:
             row(name, "yes")
 
 
-def count_gpus() -> int:
-    """Ask another process: this one starts the programs, and must not open the driver."""
-    asked = [sys.executable, "-c", "import torch; print(torch.cuda.device_count())"]
-    return int(subprocess.run(asked, capture_output=True, text=True, timeout=120, check=True).stdout)
-
-
 def main() -> int:
     given = options()
-    gpus = sys.maxsize if given.simulated else count_gpus()
+    gpus = count_gpus(given)
     if not given.simulated:
-        assert gpus, "PyTorch sees no GPU"
         os.environ["REAL_GPUS"] = str(gpus)
     quiet = ["-p", "no:terminal", "-p", "no:cacheprovider", "-o", "addopts=", "--capture=no"]
     files = sorted(map(str, E2E.glob("test_device_*.py")))

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import importlib
 import platform
+import time
 
-from tests.gpu.part import options, row, seconds
+from tests.gpu.part import PROBE_S, options, row, seconds
 from tests.gpu.run import NEEDED
 
 
@@ -24,20 +25,21 @@ def main() -> None:
             missing.append(package)
     without_gpu = given.cpu and missing == ["nvidia-ml-py"]
     assert not missing or without_gpu, f"missing: {', '.join(missing)}. See tests/gpu.sh --pack"
+    from lmres.cli.doctor.gpu_checks import check_gpus
     from lmres.cli.doctor.launch import check_plugin
+    from lmres.drill.gpu.trial import probe_machine
 
     found = check_plugin()
     assert found.status == "ok", f"{found.found} {found.advice}"
     if given.cpu:
         return
-    assert torch.cuda.is_available(), "PyTorch sees no GPU"
+    machine = probe_machine(given.folder, time.monotonic() + PROBE_S)
+    for name, version in machine.versions.items():
+        row(name, version)
+    gpus = check_gpus(machine)
+    assert gpus.status != "fail", gpus.found
+    row("GPUs", gpus.found.replace("\n", "; "))
     row("first use of the GPU", seconds(lambda: torch.ones(1, device="cuda").item()), "s")
-    about = torch.cuda.get_device_properties(0)
-    row("GPU", about.name)
-    row("GPUs", torch.cuda.device_count())
-    row("memory of one", about.total_memory / 1e9, "GB")
-    row("CUDA", torch.version.cuda)
-    row("NCCL", ".".join(map(str, torch.cuda.nccl.version())))
 
 
 if __name__ == "__main__":

@@ -13,6 +13,8 @@ from pathlib import Path
 
 from tests.gpu.run import ROW
 
+PROBE_S = 60.0
+
 
 @dataclass(frozen=True, kw_only=True)
 class Options:
@@ -41,6 +43,17 @@ def device_of(given: Options) -> str:
     if given.simulated:
         importlib.import_module("tests.device.fakecuda")
     return given.device
+
+
+def count_gpus(given: Options) -> int:
+    """Return the number of GPUs, without initializing CUDA in this process. The simulator has any number."""
+    from lmres.drill.gpu.trial import probe_machine  # the part machine must start although packages are missing
+
+    if given.simulated:
+        return sys.maxsize
+    machine = probe_machine(given.folder, time.monotonic() + PROBE_S)
+    assert machine.gpus, f"PyTorch sees no GPU: {machine.error}"
+    return len(machine.gpus)
 
 
 def row(what: str, value: object, unit: str = "") -> None:

@@ -23,13 +23,14 @@ from typing import Any
 
 ROOT = Path(__file__).resolve().parents[2]
 WHEELS = ROOT / ".wheels"
-TOTAL_S = 470.0
+TOTAL_S = 900.0
 """For all parts but ``cases``, which has its own limit."""
 SLOWER_WITHOUT = 4
 """Without a GPU the machine may be any, and busy: the limits are so many times as long."""
 SIZES_GB = (1.0, 20.0)
 SIMULATED_GB = (0.004,)
 LAST_LINES = 40
+CLEANUP_S = 15.0
 NEEDED = {
     "msgspec": "msgspec",
     "psutil": "psutil",
@@ -42,11 +43,12 @@ NEEDED = {
 FOR_CASES = {name: name for name in ("pytest", "iniconfig", "packaging", "pluggy")} | {"pygments": "Pygments"}
 PLATFORMS = [f"manylinux_2_{minor}_x86_64" for minor in (28, 27, 17, 12, 5)] + ["manylinux2014_x86_64"]
 PARTS = {
-    "machine": 90, "health": 30, "state": 170, "replay": 60, "graph": 90, "training": 200, "quorum": 180, "cases": 1800,
+    "machine": 90, "health": 30, "assumptions": 300, "state": 170, "replay": 60, "graph": 90, "training": 300,
+    "quorum": 180, "cases": 1800,
 }  # fmt: skip
 """Each with the seconds it may take; ``state`` is run for each size, and as Megatron runs, with one connection."""
-NEED_CUDA = ("health", "graph", "cases")
-SIMULATED = ("state", "replay", "cases")
+NEED_CUDA = ("health", "assumptions", "graph", "cases")
+SIMULATED = ("assumptions", "state", "replay", "training", "cases")
 ROW = "row: "
 """Begins a line of a part's output that belongs in the table."""
 
@@ -176,11 +178,20 @@ def one(
             signal.setitimer(signal.ITIMER_REAL, 0)
             signal.signal(signal.SIGALRM, timer)
             if process.poll() is None:
-                os.killpg(process.pid, signal.SIGKILL)
+                stop(process)
     if status == 0:
         return "", ""
     lines = "\n".join(f"    {line}" for line in log.read_text(errors="replace").splitlines()[-LAST_LINES:])
     return "it took too long" if status == -signal.SIGKILL else f"exit code {status}", lines
+
+
+def stop(process: subprocess.Popen[str]) -> None:
+    """End a part after Ctrl-C. SIGTERM lets it kill its agents, which are not in its process group."""
+    os.killpg(process.pid, signal.SIGTERM)
+    try:
+        process.wait(CLEANUP_S)
+    except subprocess.TimeoutExpired:
+        os.killpg(process.pid, signal.SIGKILL)
 
 
 if __name__ == "__main__":
