@@ -60,11 +60,16 @@ class Sample:
             for source in self._sources:
                 self._spans.append(slice(end, end + source.nbytes))
                 end += source.nbytes + -source.nbytes % ALIGNMENT
-            devices = dict.fromkeys(part.device for part in parts) or [torch.device("cpu")]
-            self._gathered = {device: torch.zeros(end, dtype=torch.uint8, device=device) for device in devices}
-            self._is_late = any(device.type == "cuda" for device in devices)
-            places = zip(self._sources, self._spans, strict=True)
-            self._into = [self._gathered[source.device][span].view(source.dtype) for source, span in places]
+            self._size = end
+            self._devices = list(dict.fromkeys(part.device for part in parts)) or [torch.device("cpu")]
+            self._is_late = any(device.type == "cuda" for device in self._devices)
+            self._host_buffers = None if self._is_late else self._new_buffers()  # no GPU memory is held between reads
+
+    def _new_buffers(self) -> tuple[list[torch.Tensor], list[torch.Tensor]]:
+        """Return a buffer for each device, and for each source the view that takes its elements."""
+        buffers = {device: torch.zeros(self._size, dtype=torch.uint8, device=device) for device in self._devices}
+        places = zip(self._sources, self._spans, strict=True)
+        return list(buffers.values()), [buffers[source.device][span].view(source.dtype) for source, span in places]
 
     def holds(self) -> bool:
         """Return whether the parameters are still the same tensors, at the same addresses."""
@@ -79,9 +84,9 @@ class Sample:
     def read(self) -> int | Late:
         """Return the number, or a ``Late`` one for parameters on a device, so that the program does not wait."""
         with quiet():
-            if self._into:
-                torch._foreach_copy_(self._into, self._sources)
-            gathered = list(self._gathered.values())
+            gathered, views = self._host_buffers or self._new_buffers()
+            if views:
+                torch._foreach_copy_(views, self._sources)
             if self._is_late:
                 return Late(gathered, self._seed, dict(zip(enumerate(self._memory), self._spans, strict=True)))
             return _number(gathered[0], self._seed)

@@ -58,8 +58,8 @@ class Readings:
             if not self._sample or any(part.data_ptr() != address for part, address, _ in self._sample):
                 self._choose()
             views = [view for _, _, view in self._sample]
-            values = self._variances + views if views else [torch.zeros(1, device="cpu")]
-            self._read(values, functools.partial(self._moved, then, len(self._variances)))
+            values = torch.cat(self._variances + views) if views else torch.zeros(1, device="cpu")
+            self._read([values], functools.partial(self._moved, then, len(self._variances)))
 
     def poll(self, *, waits: bool = False) -> None:
         while self._waiting and (waits or not isinstance(first := self._waiting[0][0], Arriving) or first.is_there):
@@ -73,11 +73,8 @@ class Readings:
         self._variances = []
 
     def _read(self, tensors: list[torch.Tensor], then: Callable[[torch.Tensor], None]) -> None:
-        """Hand the concatenation of these tensors of one device to ``then``."""
-        if tensors[0].is_cuda:
-            self._waiting.append((Arriving(*tensors), then))
-        else:
-            self._waiting.append((torch.cat(tensors) if len(tensors) > 1 else tensors[0], then))
+        """Hand one tensor to ``then``, or the concatenation of several on one GPU."""
+        self._waiting.append((Arriving(*tensors) if tensors[0].is_cuda else tensors[0], then))
         self.poll()
 
     def _moved(self, then: Callable[[float], None], variances: int, values: torch.Tensor) -> None:

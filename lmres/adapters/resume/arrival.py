@@ -20,6 +20,7 @@ from lmres.adapters.proof import ranks
 from lmres.adapters.proof.proof import sentence
 from lmres.adapters.resume import resizing, restore
 from lmres.adapters.resume.attempt import VARIABLES, ResumeAttempt, VariableWriter
+from lmres.adapters.runtime import device_waits
 from lmres.adapters.snapshots import self_stop
 from lmres.adapters.snapshots.captured import FIRST_GRAPH, GRAPH
 from lmres.adapters.snapshots.contents import LEFT
@@ -73,6 +74,7 @@ class Arrival:
         engine, findings = attempt.engine, attempt.proof.findings
         own_generators = (attempt.old_rank or writer).own_generators()
         self.keep_own_flags(frame)
+        device_waits.wait_for_all_streams()  # the warm-up iteration may still write to what is restored now
         left_out: list[str] = []
         found = self.put_models(self._write(frame, arguments, moves=moves), left_out, searches=True)
         for each in left_out:  # if a load has failed, the variables may have brought the same values

@@ -47,6 +47,12 @@ def wait_for_device() -> float:
     return time.monotonic() - began_s
 
 
+def wait_for_all_streams() -> None:
+    """Wait also for side streams, such as those of prefetchers and of overlapped collectives."""
+    for device in tuple(_devices):
+        torch.cuda.synchronize(device)
+
+
 def is_in_backward() -> bool:
     """Return whether this thread runs a backward. For a GPU that is autograd's own thread, not the caller's."""
     return bool(torch._C._current_graph_task_id() != -1)

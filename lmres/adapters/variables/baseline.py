@@ -145,7 +145,7 @@ def digest_of_long(container: Any) -> int:
         if type(each) in ATOMS:
             hashed.update(ascii(each).encode())
         elif type(each) is torch.Tensor and each.is_cpu and each.layout is torch.strided:
-            hashed.update(trace(each))
+            hashed.update(_traced(each))
     return hashed.intdigest()
 
 

@@ -96,6 +96,10 @@ for step in range(first, 10**6 if TRAIT == "flaky" else STEPS + 1):
     loss.item()
     if TRAIT == "graph_outputs":
         of_evaluation = invalidated_outputs()
+    if TRAIT == "compiler_cache" and step == 1:
+        from torch._inductor.codecache import write_atomic
+
+        write_atomic(str(FOLDER / "index"), os.environ["LMRES_GENERATION"])
     if TRAIT == "slow_rank" and RANK == 0 and step == 22 and is_restarted():
         fakecuda.busy(12)
     if TRAIT == "rank_0_saves" and RANK == 0 and step == SAVE_AT:
