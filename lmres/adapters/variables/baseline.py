@@ -16,6 +16,7 @@ import xxhash
 
 from lmres.adapters.capture.arriving import Guess
 from lmres.adapters.capture.fingerprint import guess_trace, trace
+from lmres.adapters.capture.tensors import is_freed
 from lmres.adapters.variables.nodes import ATOMS, Graph
 from lmres.errors import CaptureError
 
@@ -63,7 +64,7 @@ class Baseline:
         not awaited: it counts as unchanged, and that guess is added to the list."""
         key = id(tensor)
         version, traced = self._tensors.get(key, (-1, b""))
-        if version != version_of(tensor):
+        if version != version_of(tensor) or (traced and is_freed(tensor)):
             return False
         if traced and guesses is not None and tensor.is_cuda:
             guesses.append(guess_trace(tensor, traced, on_wrong=lambda: self._tensors.pop(key, None)))

@@ -83,7 +83,8 @@ if (FOLDER / "own.pt").exists():
 if TRAIT == "flaky":
     lmres.session().add_state("flaky", FlakyState())
 if TRAIT == "graph_outputs":
-    of_trial = invalidated_outputs()
+    of_trial = [invalidated_outputs() for _ in range(70)]
+    doomed = [torch.ones(2) for _ in range(70)]
 
 for step in range(first, 10**6 if TRAIT == "flaky" else STEPS + 1):
     inputs = next(data).cuda()
@@ -96,6 +97,7 @@ for step in range(first, 10**6 if TRAIT == "flaky" else STEPS + 1):
     loss.item()
     if TRAIT == "graph_outputs":
         of_evaluation = invalidated_outputs()
+        torch._C._set_throw_on_mutable_data_ptr(doomed[0])
     if TRAIT == "compiler_cache" and step == 1:
         from torch._inductor.codecache import write_atomic
 
