@@ -169,7 +169,8 @@ EFFECTS = [
     *own("effects", "bucket.py", "file, buffer", server="s3"),
 ]
 
-BY_CLOCK = {"way": "recorded", "is_seeded": False, "expected": "state", "kills": ()}
+BY_CLOCK = {"way": "recorded", "is_seeded": False, "expected": "state", "kills": (), "again": {"KIT_KEEPS_HASHES": "1"}}
+"""Their data differ after a restart, so lmres may need a second attempt to learn that no resume repeats them."""
 BUILT = [
     *own("built", "once.py", """hooks, hooks epochs, prunes, parametrizes epochs, recomputes, casts, clips epochs,
         projects""", edge=24),
@@ -196,6 +197,7 @@ FORMS = [
     *own("forms", "compressed_logs.py", edge=24, needs_files=True, varies=["log.*"]),
     *own("forms", "library_habits.py", "indices, stream, rollout", edge=24, needs_files=True, kills=()),
     *own("forms", "library_data.py", "objects, poisson, poisson_workers", edge=25, needs_files=True),
+    *own("forms", "library_data.py", "times", edge=25, needs_files=True, python="libraries", kills=()),
     *own("forms", "followed_sweep.py", ranks=2, needs_files=True),
 ]
 # Only an agent stops rank 0 before optuna records the error of its peer.

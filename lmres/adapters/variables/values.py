@@ -52,6 +52,7 @@ _VALUES: dict[type, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
 }
 _MAKERS = {kind.__name__: make for kind, (_, make) in _VALUES.items()}
 _NUMPY, _MAPPED = "numpy:", "memmap"
+_PANDAS = "pandas:"
 MAX_CELLS = 4096
 _BIT_GENERATORS = ("PCG64", "PCG64DXSM", "MT19937", "Philox", "SFC64")
 
@@ -63,12 +64,14 @@ def viewer(kind: type) -> Callable[[Any], GraphNode] | None:
         return lambda value: GraphNode(Kind.VALUE, kind.__name__, data=_VALUES[kind][0](value))
     if issubclass(kind, enum.Enum):
         return lambda value: GraphNode(Kind.VALUE, label, data=str(value._name_))
-    if numpy is not None and issubclass(kind, (numpy.number, numpy.bool_, numpy.str_)):
+    if numpy is not None and issubclass(kind, (numpy.number, numpy.bool_, numpy.str_, numpy.datetime64)):
         return lambda value: GraphNode(Kind.VALUE, _NUMPY + value.dtype.str, data=value.tobytes())
     if numpy is not None and kind is numpy.memmap:
         return _mapped
     if label.startswith("pandas") and kind.__name__ == "DataFrame":
         return _table
+    if label.startswith("pandas") and kind.__name__ in ("Period", "Timestamp", "Timedelta"):
+        return _pandas_time
     if _is_of_grain(kind):
         return lambda value: GraphNode(Kind.STATE, label, data=json.dumps(encode(value.get_state(), (label,))))
     generators = (numpy.random.Generator, numpy.random.RandomState) if numpy is not None else ()
@@ -105,6 +108,26 @@ def _table(frame: Any) -> GraphNode:
     return GraphNode(Kind.UNKNOWN, label, data=list(frame.shape))
 
 
+def _pandas_time(value: Any) -> GraphNode:
+    name = type(value).__name__
+    if name == "Period":
+        return GraphNode(Kind.VALUE, _PANDAS + name, data=[value.ordinal, value.freqstr])
+    zone = getattr(value, "tz", None)
+    data = [int(value.asm8.view("i8")), value.asm8.dtype.str, zone and str(zone)]
+    return GraphNode(Kind.VALUE, _PANDAS + name, data=data)
+
+
+def _make_pandas_time(name: str, data: list[Any]) -> object:
+    pandas = sys.modules["pandas"]
+    if name == "Period":
+        return pandas.Period(ordinal=data[0], freq=data[1])
+    count, dtype, zone = data
+    raw = sys.modules["numpy"].int64(count).view(dtype)
+    if name == "Timedelta":
+        return pandas.Timedelta(raw)
+    return pandas.Timestamp(raw).tz_localize("UTC").tz_convert(zone)
+
+
 def _of_numpy(cell: Any) -> object:
     if not isinstance(cell, (sys.modules["numpy"].number, sys.modules["numpy"].bool_)):
         raise TypeError(type(cell).__name__)
@@ -131,6 +154,8 @@ def make_value(node: GraphNode) -> object:
         return MISSING if numpy.dtype(dtype).hasobject else numpy.memmap(path, dtype, "r", offset, tuple(shape))
     if node.label in _MAKERS:
         return _MAKERS[node.label](node.data)
+    if node.label.startswith(_PANDAS):
+        return _make_pandas_time(node.label.removeprefix(_PANDAS), node.data)
     if node.label.startswith(_NUMPY):
         return sys.modules["numpy"].frombuffer(node.data, dtype=node.label.removeprefix(_NUMPY))[0]
     kind = names.find_class(node.label)

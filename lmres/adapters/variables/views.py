@@ -4,6 +4,7 @@ import argparse
 import array
 import contextlib
 import functools
+import gc
 import io
 import itertools
 import os
@@ -79,7 +80,7 @@ def show_only(base: type, attributes: Sequence[str]) -> None:
 
 
 def _viewer(kind: Any) -> Viewer:
-    label, module, numpy = label_of(kind), str(kind.__module__), sys.modules.get("numpy")
+    label, module, numpy = label_of(kind), _defining_module(kind), sys.modules.get("numpy")
     if (found := _BY_TYPE.get(kind) or values.viewer(kind)) is not None:
         return found
     for base, special in (*SPECIAL.items(), *_BY_BASE.items()):
@@ -99,6 +100,16 @@ def _viewer(kind: Any) -> Viewer:
         return lambda bar: _with(label, {name: vars(bar)[name] for name in ("iterable", "n") if name in vars(bar)})
     is_unknown = module in ("_hashlib", "_blake2", "_sha3", "ctypes") or (is_walked(module) and module != "builtins")
     return _unknown if is_unknown or kind is RemovableHandle else _inert
+
+
+def _defining_module(kind: type) -> str:
+    """Return the module of a class. One that was created at run time names the module of its factory, as the batches of
+    PyTorch Geometric do, and so counts as part of the module of its base."""
+    module = str(kind.__module__)
+    is_dynamic = module in ("abc", "types") and getattr(sys.modules[module], kind.__name__, None) is not kind
+    if is_dynamic and kind.__bases__[0] is not object:
+        return _defining_module(kind.__bases__[0])
+    return module
 
 
 def _with(label: str, attributes: dict[str, object], kind: Kind = Kind.OBJECT, data: object = None) -> GraphNode:
@@ -467,6 +478,11 @@ def _queue(value: queue.Queue[object]) -> GraphNode:
     return _hidden(value) if waiting and isinstance(waiting[0], (torch.Tensor, tuple, list, dict)) else _inert(value)
 
 
+def _dict_view(view: object) -> GraphNode:
+    """Its only referent is its dictionary, which the program may hold in no other way."""
+    return GraphNode(Kind.TUPLE, type(view).__name__, items=gc.get_referents(view))
+
+
 def _future(value: Future[object]) -> GraphNode:
     has_result = value.done() and not value.cancelled() and value.exception() is None
     return GraphNode(Kind.TUPLE, FINISHED, items=[value.result()]) if has_result else _inert(value)
@@ -480,6 +496,9 @@ def _finished(result: object = None) -> Future[object]:
 
 _BOUND = "method in C"
 _JOINERS: dict[str, Callable[..., object]] = {
+    "dict_keys": dict.keys,
+    "dict_values": dict.values,
+    "dict_items": dict.items,
     "method": types.MethodType,
     "partial": lambda function, args, keywords: functools.partial(function, *args[:], **dict.copy(keywords)),
     REFERENCE: lambda target=None: weakref.ref(set() if target is None else target),
@@ -496,6 +515,7 @@ _BY_TYPE: dict[type, Viewer] = {
     weakref.ref: lambda value: GraphNode(Kind.TUPLE, REFERENCE, items=[value()]),
     types.MethodType: lambda value: GraphNode(Kind.TUPLE, "method", items=[value.__func__, value.__self__]),
     **dict.fromkeys((types.BuiltinFunctionType, types.MethodWrapperType), _builtin),
+    **dict.fromkeys((type({}.keys()), type({}.values()), type({}.items())), _dict_view),
     types.FunctionType: _function,
     types.GeneratorType: _generator,
     **dict.fromkeys((io.TextIOWrapper, io.BufferedReader, io.BufferedWriter, io.BufferedRandom, io.FileIO), _file),

@@ -1,5 +1,7 @@
 """``library_data.py KIND``: one way in which public trainers hold their data or count their steps."""
 
+import abc
+import itertools
 import queue
 import sys
 from pathlib import Path
@@ -16,6 +18,27 @@ torch.manual_seed(0)
 class Sentence:
     def __init__(self):
         self.tokens = torch.randn(8).tolist()
+
+
+class Batch:
+    def __init__(self, items):
+        self.items = items
+
+    def __iter__(self):
+        return iter(self.items)
+
+
+DynamicBatch = abc.ABCMeta("DynamicBatch", (Batch,), {})  # its module is ``abc``
+
+
+def windows():
+    """Yield batches for ever, as a forecaster does, at positions that times of pandas hold."""
+    period, stamp = pd.Period("2020-01-01", "D"), pd.Timestamp("2020-03-01", tz="Europe/Berlin")
+    while True:
+        for _, column in columns:
+            gap = pd.Timedelta(hours=int(torch.randint(99, ())))
+            yield [sentences[period.day], sentences[stamp.hour], sentences[column[0]]]
+            period, stamp = period + 1, stamp + gap
 
 
 class PoissonSampler:
@@ -70,12 +93,19 @@ class Trainer:
 
 def make_loader():
     if kind == "objects":
-        return DataLoader(sentences, 6, shuffle=True, collate_fn=list)
+        return DataLoader(sentences, 6, shuffle=True, collate_fn=DynamicBatch)
+    if kind == "times":
+        return itertools.islice(stream, 12)
     workers = 2 if kind == "poisson_workers" else 0
     return DataLoader(sentences, batch_sampler=PoissonSampler(), collate_fn=list, num_workers=workers)
 
 
 sentences = [Sentence() for _ in range(72)]
+if kind == "times":
+    import pandas as pd
+
+    columns = {number: pd.Series([number]) for number in range(7)}.items()
+    stream = windows()
 model = torch.nn.Sequential(torch.nn.Dropout(0.1), torch.nn.Linear(8, 8))
 optimizer = torch.optim.AdamW(model.parameters(), 0.01)
 trainer = Trainer()

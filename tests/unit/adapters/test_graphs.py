@@ -6,6 +6,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+import torch
 
 from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.runtime import graphs
@@ -58,7 +59,7 @@ def test_replays_count_as_steps(graph: Graph) -> None:
     assert graph.done == ["ours is over", "begin", "end", *["replay"] * 4]
 
 
-class Thing:
+class Thing(torch.nn.Module):
     """A model or an optimizer."""
 
 

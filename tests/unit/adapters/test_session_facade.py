@@ -28,7 +28,7 @@ class Inner:
 
 def attachment() -> Any:
     engine = ProgramEngine(resume_step=0, on_step=print, on_problem=print)
-    engine.protect_with(checkpointer := Mock(Checkpointer, states={}))
+    engine.protect_with(checkpointer := Mock(Checkpointer, states={}, retry=SimpleNamespace(reason="")))
     return SimpleNamespace(checkpointer=checkpointer, engine=engine)
 
 

@@ -2,12 +2,14 @@
 
 from unittest.mock import Mock
 
+import torch
+
 from lmres.adapters.program.boundaries import STEPLESS_BACKWARDS
 from lmres.adapters.program.engine import ProgramEngine
 from tests.messages import mentions
 
 
-class Model:
+class Model(torch.nn.Module):
     """A stand-in for any module."""
 
 
