@@ -57,7 +57,7 @@ def test_a_rank_hangs_another_is_frozen_and_then_an_agent(tmp_path):
         run.plant("1 hangs")
         run.recovers("hang", "abc")
         assert (run.cause()["verdict"], run.cause()["suspects"]) == ("attributed", [{"node_id": "b", "rank": 1}])
-        assert mentions(run.cause()["detail"], "own code", "program.py:", "after step")
+        assert mentions(run.cause()["detail"], "own code", "program.py:", "allreduce" if launcher() else "after step")
 
         run.signal_worker(a, signal.SIGSTOP)
         run.recovers("hang", "abc")

@@ -99,6 +99,19 @@ class _Packer(pickle.Pickler):
             self._append(torch.zeros(-self.size % ALIGNMENT, dtype=torch.uint8, device="cpu"))
         return self._known[id(found)]
 
+    def reducer_override(self, found: object) -> Any:
+        """Rebuild a wrapper such as a DTensor on the CPU, where its inner tensors arrive.
+
+        If the wrapper still named a GPU, ``Tensor.to`` and so ``Optimizer.load_state_dict`` would not move its data.
+        """
+        if not isinstance(found, torch.Tensor) or not found.is_cuda:
+            return NotImplemented
+        match found.__reduce_ex__(pickle.HIGHEST_PROTOCOL):
+            case rebuild, (torch._utils._rebuild_wrapper_subclass as create, kind, arguments, state):
+                on_cpu = tuple(torch.device("cpu") if isinstance(each, torch.device) else each for each in arguments)
+                return rebuild, (create, kind, on_cpu, state)
+        return NotImplemented
+
     def _append(self, piece: torch.Tensor) -> None:
         if piece.numel():
             self.pieces.append(piece)
