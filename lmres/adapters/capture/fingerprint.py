@@ -88,14 +88,18 @@ class Sample:
             if views:
                 torch._foreach_copy_(views, self._sources)
             if self._is_late:
-                return Late(gathered, self._seed, dict(zip(enumerate(self._memory), self._spans, strict=True)))
+                spans = dict(zip(enumerate(self._memory), self._spans, strict=True))
+                return Late(gathered, self._seed, spans, [each.element_size() for each in self._sources])
             return _number(gathered[0], self._seed)
 
 
 class Late:
     """A number whose elements have not arrived from a device yet."""
 
-    def __init__(self, gathered: Sequence[torch.Tensor], seed: int, spans: Mapping[tuple[int, int], slice]) -> None:
+    def __init__(
+        self, gathered: Sequence[torch.Tensor], seed: int, spans: Mapping[tuple[int, int], slice], widths: Sequence[int]
+    ) -> None:
+        self._widths = widths
         self._here = [part.clone() for part in gathered if not part.is_cuda]
         self._arriving = [Arriving(part) for part in gathered if part.is_cuda]
         self.seed, self._spans = seed, spans
@@ -108,10 +112,13 @@ class Late:
         """Wait for the elements and return the number."""
         return _number(self._gathered(), self.seed)
 
-    def pieces(self) -> dict[tuple[int, int], bytes]:
-        """Wait for the elements and return those of each tensor, by its number and its address."""
+    def pieces(self) -> dict[tuple[int, int], list[int]]:
+        """Wait for the elements and return those of each tensor as integers, by its number and its address."""
         found = as_bytes(self._gathered())
-        return {key: found[span] for key, span in self._spans.items()}
+        return {
+            key: [int.from_bytes(found[at : at + width], "little") for at in range(span.start, span.stop, width)]
+            for (key, span), width in zip(self._spans.items(), self._widths, strict=True)
+        }
 
     def _gathered(self) -> torch.Tensor:
         parts = [*self._here, *(part.wait() for part in self._arriving)]

@@ -42,6 +42,8 @@ from lmres.system.log_output import say
 MAX_SHOWN = 6
 MAX_BATCHES = 16
 MAX_LOSSES = 8
+ROUNDING_ULPS = 4
+"""A tensor that changed by so little may stand still in a repeated step, because the device rounds differently."""
 PROOF = "how the resume was proved"
 UNREPEATABLE = "the program does not repeat itself"
 """Keys of ``learned``."""
@@ -195,7 +197,8 @@ class ResumeProof:
             found["losses"] = LateHash(self._losses, functools.partial(step_hashes.sum_of_losses, self._losses))
             self._losses = []
             if isinstance(last, Late) and last_step == step - 1:
-                found["moved"] = LateHash((last, sample), functools.partial(step_hashes.moved, last, sample))
+                ignored = 0 if self.is_proving else ROUNDING_ULPS
+                found["moved"] = LateHash((last, sample), functools.partial(step_hashes.moved, last, sample, ignored))
         if self._proving is not None:
             self._proving.last = self._comparison.compare(step, found, self._batches)
             if self._proving.last.has_other_batch:

@@ -73,10 +73,16 @@ def as_loss(number: int) -> float:
     return float(struct.unpack("<d", number.to_bytes(8, "little"))[0])
 
 
-def moved(before: Late, after: Late) -> int:
-    """Return a bit for each tensor that has changed in place between two samples, above a mark of the chosen ones."""
+def moved(before: Late, after: Late, ignored_ulps: int) -> int:
+    """Return a bit for each tensor that has changed in place between two samples, above a mark of the chosen ones.
+
+    A change of at most ``ignored_ulps`` units in the last place does not count.
+    """
     then = before.pieces()
-    bits = sum((then.get(key, now) != now) << (_MARK_BITS + key[0]) for key, now in after.pieces().items())
+    bits = 0
+    for key, now in after.pieces().items():
+        if any(abs(old - new) > ignored_ulps for old, new in zip(then.get(key, now), now, strict=False)):
+            bits |= 1 << (_MARK_BITS + key[0])
     if before.seed != after.seed:  # the samples are of other tensors
         return 0
     return bits | after.seed % (1 << _MARK_BITS) | 1

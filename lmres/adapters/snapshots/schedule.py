@@ -130,6 +130,8 @@ class SnapshotSchedule:
         span = self.meter.cut(steps=max(1, self._steps), steps_s=self._steps * (modules * INNER_CALL_S + STEP_S))
         if self._is_measuring:
             self.pace.passed(span)
+            if self.pace.choice.steps > self.pace.interval:
+                self._request_step(step)  # a slower rank hears of the longer interval first, and would skip this step
             self.send_pace()
         self._is_measuring, self._steps, self._last_step, self._held_by = True, 0, step, None
 

@@ -77,6 +77,25 @@ def test_a_snapshot_that_has_died_with_its_vault_counts_as_missed() -> None:
     assert schedule.missed_before(1030, started_at=0) == 0
 
 
+def test_a_rank_that_lengthens_the_interval_keeps_its_step_due_for_slower_ranks():
+    vault = NoVault()
+    vault.report = Mock()
+    schedule = SnapshotSchedule(replace(RARE, interval_steps=0), vault, on_intervals=lambda *_: None)
+    schedule.began(2, modules=1)
+    schedule.sealed(blocking_s=60.0, beside_s=0.0)
+    schedule.began(3, modules=1)
+    request, pace = (call.args[0] for call in vault.report.call_args_list)
+    slower = schedule_of(AgreedSteps(interval=pace.choice.steps, extra_step=request.extra_step), interval_steps=0)
+    assert steps(slower) == [3, 4, 8]
+
+
+def test_a_snapshot_follows_a_save_that_no_rank_has_noticed():
+    vault = NoVault()
+    vault.report = Mock()
+    SnapshotSchedule(RARE, vault, on_intervals=lambda *_: None).after_own_save(8)
+    assert steps(schedule_of(AgreedSteps(extra_step=vault.report.call_args.args[0].extra_step))) == [9]
+
+
 def test_asking_for_saves_does_not_fail_after_rank_0_has_died(monkeypatch: pytest.MonkeyPatch) -> None:
     store = Mock(**{"check.side_effect": dist.DistNetworkError("Broken pipe")})
     monkeypatch.setattr(ranks, "_rank", lambda: 1)
