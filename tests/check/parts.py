@@ -48,6 +48,7 @@ NEEDS = {
     "contract/quorum/test_links.py": "namespaces",
     "contract/test_old_loops.py::test_the_loop_of_a_library_continues": "corpus",
     "corpus/test_all.py::test_a_trainer_is_as_good_as_expected": "trainers",
+    "corpus/test_device.py::test_a_quick_row": "contracts",
     "e2e/every_mode.py": "modes",
     "e2e/test_current_frameworks.py": "current_frameworks",
     "e2e/test_etcd.py::test_all_nodes_are_cut_off_from_the_store_and_none_is_replaced": "namespaces",

@@ -459,6 +459,8 @@ def _attach(job: dict[str, Any], rank: int) -> Any:
 
     def fail(error: Exception) -> None:
         note("failure")(str(error), type(error).__name__)
+        if "KIT_KEEPS_HASHES" in os.environ:  # as a real vault does; they hold what this attempt has learned
+            Path(job["images"], f"{job['later']}-hashes{rank}").write_bytes(vault.step_hashes)
         os._exit(1)
 
     watched = os.environ.pop("KIT_WATCHED", "")

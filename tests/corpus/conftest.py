@@ -10,6 +10,6 @@ from tests.corpus.bench import Bench
 
 
 @pytest.fixture(scope="module")
-def bench() -> Iterator[Bench]:
-    with Bench() as found:
+def bench(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Bench]:
+    with Bench(tmp_path_factory.mktemp("clean-runs")) as found:
         yield found

@@ -107,7 +107,8 @@ def _reference(bench: Bench, row: Row, folder: Path) -> Reference:
 
 
 def _with_alarms(row: Row, attempt: Attempt, *lives: Life) -> Attempt:
-    return replace(attempt, alarms=device.alarms(*lives)) if row.device_seed else attempt
+    has_real_alarms = "on_nonfinite" in row.settings
+    return replace(attempt, alarms=device.alarms(*lives)) if row.device_seed and not has_real_alarms else attempt
 
 
 def _settings(row: Row) -> dict[str, Any]:
@@ -127,7 +128,8 @@ def _last_step(life: Life, default: int) -> int:
 def _retried(row: Row, resume: Callable[..., Life]) -> tuple[Life, str]:
     """Resume, and once more if lmres asks for another attempt, as an agent does. Also return a remark about that."""
     life = resume(settings=_settings(row))
-    if any(note[2] == "ResumeError" for note in life.noted("failure")):
+    retried = ("ResumeError", "Unproved") if "KIT_KEEPS_HASHES" in row.again else ("ResumeError",)
+    if any(note[2] in retried for note in life.noted("failure")):
         return resume(settings={**_settings(row), "failures": 1}), ", second attempt"
     return life, ""
 
@@ -160,7 +162,8 @@ def _recorded(bench: Bench, row: Row, folder: Path, count: int) -> Iterator[Atte
     clean = reference.clean.life
     assert not any(clean.codes) and (all(clean.last_words) or any(clean.files)), clean.err
     most_lost = MOST_LOST_ON_DEVICE if row.device_seed else LOST
-    keep = sorted({step + more for step in row.steps for more in range(most_lost + 1)})
+    offsets = range(-most_lost if row.device_seed else 0, most_lost + 1)
+    keep = sorted({step + offset for step in row.steps for offset in offsets})
     recorded = trial.live("record", "record", keep=keep, images=folder / "images", settings=_settings(row))
     assert not any(recorded.codes), recorded.err
     clean = clean if row.is_seeded else recorded
@@ -187,7 +190,7 @@ def _recorded(bench: Bench, row: Row, folder: Path, count: int) -> Iterator[Atte
     # As a rule no step follows the last capture, so no level would be reported for it.
     steps = captured.intersection(row.steps)
     if row.device_seed and not steps:
-        steps = set(sorted(captured.intersection(keep))[:1])
+        steps = set(sorted(captured.intersection(keep), key=lambda step: abs(step - row.steps[0]))[:1])
     for step in sample(row, sorted(steps - {last} or steps), count):
         later = max(captured.intersection(range(step, step + LOST + 1)))
         if row.device_seed:
@@ -310,6 +313,7 @@ def _alarms_of_agent(node: Node, kills: int) -> list[str]:
 
 def _agents(bench: Bench, row: Row, folder: Path, count: int) -> Iterator[Attempt]:
     clean = Clean(bench, row, folder)
+    as_in_clean_run = dict(each.split("=") for each in BEFORE_IMPORTS if row.python)
     for kills in row.kills[: count or None]:
         where = f"killed after {' and '.join(map(str, kills))}"
         here = folder / "-".join(map(str, kills))
@@ -320,7 +324,7 @@ def _agents(bench: Bench, row: Row, folder: Path, count: int) -> Iterator[Attemp
             nnodes="1:1",
             nproc=row.ranks,
             max_restarts=len(kills) + 2,
-            env={"STEP_S": "0.03", **_environment(row), **place.env},
+            env={"STEP_S": "0.03", **as_in_clean_run, **_environment(row), **place.env},
             python=str(python_of(row)),
             imported=(*BEFORE_IMPORTS, "torch._dynamo", *row.imports) if row.python else (),
         ) as agents:

@@ -9,7 +9,13 @@ from importlib.util import find_spec
 from pathlib import Path
 
 BUILDS = runpy.run_path(str(Path(__file__).parent / "fakecuda" / "builds.py"))
-_TESTS = ("device/", "e2e/test_device_", "e2e/test_stuck.py", "e2e/test_gpu_script.py::test_parts_for_cuda")
+_TESTS = (
+    "device/",
+    "corpus/test_device.py",
+    "e2e/test_device_",
+    "e2e/test_stuck.py",
+    "e2e/test_gpu_script.py::test_parts_for_cuda",
+)
 
 
 def why_skipped(test: str) -> str:

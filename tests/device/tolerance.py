@@ -17,6 +17,8 @@ FACTOR = 30
 TENSOR_FLOOR = 1e-5
 NUMBER_FLOOR = 1e-3
 """The least relative tolerances. A single number needs more, because the two clean runs may agree in it by chance."""
+ZERO_FLOOR = 1e-6
+"""The least absolute tolerance of a number. A sum that should be zero consists only of noise."""
 _SKETCH = r"<\w+:[-+.,\w]+>"
 _NUMBER = r"-?\d+\.\d+(?:e[-+]\d+)?"
 _VALUES = re.compile(rf"({_SKETCH}|{_NUMBER}|\b[0-9a-f]{{8,}}\b)")
@@ -61,7 +63,7 @@ def _is_near(found: str, clean: str, control: str) -> bool:
         return is_on_same_device and math.dist(_numbers(found), _numbers(clean)) <= _tolerance(clean, control)
     if all(re.fullmatch(_NUMBER, each) for each in values):
         value, wanted, other = map(float, values)
-        return abs(value - wanted) <= max(FACTOR * abs(other - wanted), NUMBER_FLOOR * abs(wanted))
+        return abs(value - wanted) <= max(FACTOR * abs(other - wanted), NUMBER_FLOOR * abs(wanted), ZERO_FLOOR)
     return clean != control and clean.isalnum()
 
 

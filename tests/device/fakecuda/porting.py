@@ -5,6 +5,7 @@
 * The default process group is one of NCCL. Host tensors in its collectives are staged on the device.
 * Meshes, autocast and gradient scalers for ``"cpu"`` are for ``"cuda"``. ``torch.compile`` does without Inductor.
 * ``Tensor.numpy`` copies to the host first.
+* The Trainer of Transformers ignores ``use_cpu``, if it was imported before the program starts.
 
 Calls from lmres and from torch's optimizers are not ported, so their mistakes about devices still raise.
 """
@@ -94,6 +95,10 @@ def _new_parameter(original: Function, kind: type, data: Any = None, requires_gr
     return original(kind, _to_device(data), requires_grad)
 
 
+def _new_lazy_tensor(original: Function, /, *args: Any, **kwargs: Any) -> Any:
+    return original(*args, **{**kwargs, "device": context.DEVICE})
+
+
 def _call_module(original: Function, module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
     parameter = next(module.parameters(), None)
     if parameter is not None:
@@ -124,6 +129,20 @@ def _init_process_group(original: Function, /, *args: Any, **kwargs: Any) -> Non
     original(**dict(zip(("init_method", "timeout", "world_size", "rank"), args[1:], strict=False)), **kwargs)
 
 
+def _configure_trainer(original: Function, arguments: Any) -> None:
+    """The Trainer of Transformers refuses a loss that is not on its configured device."""
+    arguments.use_cpu = False
+    arguments.ddp_backend = None
+    original(arguments)
+
+
+def _init_ddp(original: Function, /, *args: Any, **kwargs: Any) -> None:
+    """Frameworks name the device of their local rank, but each process has only the device 0."""
+    if kwargs.get("device_ids"):
+        kwargs.update(device_ids=[0], output_device=0)
+    original(*args, **kwargs)
+
+
 def _compile(original: Function, /, *args: Any, **kwargs: Any) -> Any:
     return original(*args, **{"backend": "aot_eager", **kwargs})
 
@@ -133,7 +152,7 @@ def _staged_collective(original: Function, /, *args: Any, **kwargs: Any) -> Any:
     leaves = tree_leaves((args, kwargs))
     group = next((each for each in leaves if isinstance(each, dist.ProcessGroup)), None)
     on_host = list(filter(_is_on_host, leaves))
-    if not on_host or "nccl" not in dist.get_backend(group):
+    if not on_host or type(group) not in (dist.ProcessGroup, type(None)) or "nccl" not in dist.get_backend(group):
         return original(*args, **kwargs)
     staged = {id(each): _to_device(each.detach()) for each in on_host}
     args, kwargs = tree_map(lambda each: staged.get(id(each), each), (args, kwargs))
@@ -168,14 +187,19 @@ def install() -> None:
     kernels.run_mixed = _run_mixed
     _bypass_device_checks()
     _wrap(nn.Parameter, "__new__", _new_parameter)
+    for kind in (nn.UninitializedParameter, nn.UninitializedBuffer):
+        _wrap(kind, "__new__", _new_lazy_tensor)
     nn.modules.module.register_module_buffer_registration_hook(lambda module, name, buffer: _to_device(buffer))
     _wrap(nn.Module, "__call__", _call_module)
     _wrap(torch.Tensor, "numpy", _numpy)
     _wrap(torch, "compile", _compile)
+    _wrap(nn.parallel.DistributedDataParallel, "__init__", _init_ddp)
     _wrap(nn.Module, "to", _for_cuda)
     _wrap(dist, "init_process_group", _init_process_group)
     for kind in (device_mesh.DeviceMesh, torch.autocast, torch.amp.GradScaler):
         _wrap(kind, "__init__", _for_cuda)
     for name in COLLECTIVES:
         _wrap(dist, name, _staged_collective)
+    if (training_args := sys.modules.get("transformers.training_args")) is not None:
+        _wrap(training_args.TrainingArguments, "__post_init__", _configure_trainer)
     atexit.register(_report)
