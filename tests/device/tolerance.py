@@ -7,6 +7,7 @@ should be zero into a whole update. So the tolerance of each value is measured, 
 from __future__ import annotations
 
 import math
+import os
 import re
 import statistics
 
@@ -28,15 +29,15 @@ _VALUES = re.compile(rf"({_SKETCH}|{_NUMBER}|\b[0-9a-f]{{8,}}\b)")
 def deviations(found: str, clean: str, control: str) -> list[str]:
     """Return a sentence for each part of the text ``found`` that differs from ``clean`` by more than the noise.
 
-    ``control`` is the same text from another clean run. If the two agree in all their tensors, there is no noise, and
-    ``found`` must be equal to them. A hash is compared only if the two agree in it.
+    ``control`` is the same text from another clean run. A hash is compared only if the two agree in it. With
+    ``FAKECUDA_NOISE=0``, a text that they agree in must be equal.
     """
     parts, clean_parts, control_parts = (_VALUES.split(text) for text in (found, clean, control))
     if parts[::2] != clean_parts[::2]:
         return [f"{abridged(found)!r} instead of {abridged(clean)!r}"]
     if len(control_parts) != len(clean_parts):
         control_parts = clean_parts
-    is_exact = clean == control and re.search(_SKETCH, clean) is not None
+    is_exact = clean == control and os.environ.get("FAKECUDA_NOISE") == "0"
     values = zip(parts[1::2], clean_parts[1::2], control_parts[1::2], strict=True)
     return [
         f"value {index} is {value:.60}, and {wanted:.60} or {other:.60} in the clean runs"
