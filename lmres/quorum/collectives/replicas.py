@@ -155,6 +155,7 @@ class Replicas:
         self.state: ReplicaState = Alone()
         self.step, self.compares_every = 0, 1
         self.can_give = self.is_late = self._is_meeting = False
+        self._has_met_skipping = False
         self.units: list[Units] = []
         self.contributors = Contributors()
         self.presence = ProgramPresence()
@@ -391,8 +392,13 @@ class Replicas:
             while self.rules.least > 1 and not step % self.rules.enters_every:
                 connector, is_skipping = self.connector, isinstance(self.state, Skipping)
                 are_few = connector.now.takes_part and len(self.slots) < self.rules.least and not connector.is_last
-                waits, skips = self.ranks.max_of(are_few, is_skipping)  # one rank may know of a death before another
-                if skips or not waits:
+                # One rank may know of a death before another.
+                waits, skips, some_are_enough, some_are_lost = self.ranks.max_of(
+                    are_few, is_skipping, not are_few, are_few and not self._has_met_skipping
+                )
+                # If only some ranks of a replica skip this step, its other ranks already wait for our gradients.
+                is_awaited = some_are_enough and not some_are_lost
+                if skips or not waits or is_awaited:
                     break
                 log.info("waiting for other replicas; training needs %d", self.rules.least)
                 self.can_give = True
@@ -485,6 +491,7 @@ class Replicas:
             self.skip_step()
             self._program.has_skipped(Outdated(str(error)))  # its frames and its context would keep the old groups
             return None
+        self._has_met_skipping = meeting.is_skipped
         # A loss brings all lanes here. After a skipped step, another lane may wait for this rank to agree on a step.
         if self.ranks.size == 1 or not meeting.is_skipped:
             self.connector.met.close_entry()

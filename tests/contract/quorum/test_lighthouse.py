@@ -15,7 +15,7 @@ from lmres.cli.main import main
 from lmres.errors import ConfigError
 from lmres.quorum.checkpointing import CheckpointTransport
 from lmres.quorum.coordination import LighthouseClient, LighthouseServer
-from tests.e2e.cluster import free_port
+from tests.e2e.cluster import free_port, wait_until
 
 SHORT, LONG = timedelta(seconds=0.2), timedelta(seconds=60)
 
@@ -74,6 +74,27 @@ def test_an_error_skips_the_step_and_the_replica_stays(lighthouse, ranks, when, 
         return float(state), manager.num_participants(), skipped > 0 or replica not in failing
 
     assert on_replicas(2, work, ranks) == [(6.0, 2, True)] * 2 * ranks
+
+
+def test_one_rank_reports_an_error_while_the_other_replica_is_between_steps(lighthouse):
+    def work(manager, state, replica, rank):
+        is_first_try = True
+        while manager.current_step() < 4:
+            is_due = is_first_try and manager.current_step() == 2 and rank == 1
+            is_first_try &= not is_due
+            if is_due and replica == 1:
+                wait_until("the news of the skipped step", lambda: len(manager.replicas.slots) == 1, 30)
+            manager.start_quorum(timeout=timedelta(seconds=20))
+            gradient = torch.ones(1)
+            if is_due and replica == 0:
+                manager.report_error(ValueError("wrong"))
+            else:
+                manager.allreduce(gradient).wait()
+            if manager.should_commit():
+                state += gradient
+        return float(state)
+
+    assert on_replicas(2, work, ranks=2) == [4.0] * 4
 
 
 def test_a_reduction_of_an_abandoned_step_is_no_part_of_the_next(lighthouse):
