@@ -55,6 +55,8 @@ def run_the_commands_of_the_docs(c: Cluster) -> None:
     calls = (words for page in pages for words in commands(page, "lmres") if words[0] not in TESTED_ELSEWHERE)
     parts = ((part for word in words for part in word.split("=", word.startswith("--"))) for words in calls)
     for argv in sorted({tuple(ours.get(part, part) for part in each) for each in parts}):
+        if "--gpu" in argv:  # it consists of trials, which test_device_doctor.py runs
+            continue
         more = ["--trial-limit=0"] if argv[0] == "doctor" else []  # the trials have tests of their own
         said = lmres(c, *argv, *more, code=None if argv[0] == "doctor" else 0)  # it may find a problem of this host
         assert argv[0] != "doctor" or ("open_files" in said and "Traceback" not in said), said
