@@ -103,6 +103,7 @@ class ProgramWriter(VariableWriter):
         self._rules = WriteRules(
             renames=self.renames,
             replaced=[*changes.lives, *((each.then, each.now) for each in settings)],
+            process_ids=changes.lives,
             overrules=changes.overrules,
             has_new_length=(changes.is_new_job or not has_loaded) and (other is None or other.may_end_elsewhere),
             move_pass=self.mover,

@@ -64,6 +64,7 @@ class WriteRules:
     Attributes:
         renames: Names of files and folders, each with the new one.
         replaced: Changed settings as (then, now). Inner functions keep the new value too.
+        process_ids: The values that identify the two processes, such as their restart counts, as (then, now).
         overrules: Whether an unchanged value is written all the same, given its name, then and now.
         own: The nodes in whose place this process keeps what it has.
         in_place: By id, the objects that a round of this process has given to a model. They are filled in place.
@@ -77,6 +78,7 @@ class WriteRules:
 
     renames: Mapping[str, str] = field(default_factory=dict)
     replaced: Collection[tuple[object, object]] = ()
+    process_ids: Collection[tuple[object, object]] = ()
     overrules: Callable[[Any, Any, Any], bool] = lambda name, then, now: False
     own: Collection[int] = ()
     in_place: Mapping[int, object] = field(default_factory=dict)
@@ -126,6 +128,7 @@ class _SetUps:
         self._pairs = compare.pairs(first, fresh.graph) if first and fresh is not None else {}
         self.reserved = {id(self.objects[twin]) for twin in map(self.twin_of, graph) if twin is not None}
         """The ids of the objects that have a captured node of their own."""
+        self._is_aligned = False
 
     @functools.cached_property
     def dataset_items(self) -> set[int]:
@@ -161,6 +164,7 @@ class _SetUps:
             for place, part in differing.items():
                 if _is_same(part, live.get(place, MISSING)):
                     fresh.set_parts([place], part)
+        self._is_aligned = True
 
     def twin_of(self, node: GraphNode) -> int | None:
         """Return the node of ``fresh`` that stands for this captured one, if both set-ups have made it."""
@@ -172,6 +176,11 @@ class _SetUps:
             return False
         is_first_number = self._rules.is_same_start and type(part) in (int, float)
         if live is None and (is_first_number or (is_node(part) and self._is_of_first_round(self._graph[part[0]]))):
+            return False
+        # Without a warm-up iteration, the baselines cannot be aligned. The command is the same, so an integer that
+        # still has an initial value here is a counter that the first iteration advances.
+        is_initial = type(part) is type(live) is int and live in (0, -1) and (part, live) not in self._rules.process_ids
+        if is_initial and self._rules.is_same_start and not self._is_aligned:
             return False
         if not is_node(was.fresh):
             is_untouched = same(was.fresh, live)
@@ -273,7 +282,7 @@ class GraphWriter:
 
     def note_first_forward(self) -> None:
         """Call it when a warm-up iteration reaches the program's first forward."""
-        self._tried(self._set_ups.align_at_first_forward)
+        self._set_ups.align_at_first_forward()
 
     def has_taken(self, thing: object) -> bool:
         """Return whether the last write has used this object for a captured one."""

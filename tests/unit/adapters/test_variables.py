@@ -603,6 +603,19 @@ def test_a_generator_that_the_first_round_has_made_comes_back() -> None:
     assert differences == [] and torch.equal(now.generator.get_state(), then.generator.get_state())
 
 
+@pytest.mark.parametrize(("is_same_start", "expected"), [(True, 1), (False, 0)])
+def test_a_counter_with_its_first_value_is_restored_without_a_warm_up(is_same_start, expected):
+    """The earlier baseline is from the first forward, where the counter was 1. In a new job, 0 may be a new setting."""
+    _, now, _ = carry(
+        lambda: SimpleNamespace(phase=1, port=1234, restarts=2),
+        id,
+        lambda: SimpleNamespace(phase=0, port=4321, restarts=0),
+        is_same_start=is_same_start,
+        process_ids=[(2, 0)],
+    )
+    assert now == SimpleNamespace(phase=expected, port=4321, restarts=0)
+
+
 @pytest.mark.parametrize("data", [[1, 2, 3], {0: "a"}], ids=["list", "dict"])
 def test_a_container_that_was_left_out_is_not_emptied(data: Any) -> None:
     """A sampler holds the data set, which may be a plain list."""
