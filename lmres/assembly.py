@@ -92,7 +92,8 @@ _NOT_IN_QUORUM = ("workers.resume: mine 'exact'",)  # no replica trains the batc
 
 def warn_of_idle_settings(policy: Policy) -> None:
     """Log a warning about settings that have no effect in this version."""
-    mine, default = policy_to_dict(policy), policy_to_dict(Policy())
+    mine = policy_to_dict(policy)
+    default = policy_to_dict(Policy())
     changed = diff_policies(mine, default)
     of_other_mode = _NOT_IN_QUORUM if policy.mode == "quorum" else ("quorum.",)
     idle = [line for line in changed if line.startswith(of_other_mode)]

@@ -25,7 +25,8 @@ HELP = "kill a worker and a node of a throw-away run, and time the recoveries"
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    add, limit = parser.add_argument, up_to(3600, "seconds")
+    add = parser.add_argument
+    limit = up_to(3600, "seconds")
     add("--policy", metavar="FILE", type=file_to_read, help="policy of the run (default: all defaults)")
     text = "worker, node, or both (default), in this order"
     add("--faults", nargs="+", metavar="FAULT", default=list(FAULTS), choices=FAULTS, help=text)
@@ -76,7 +77,8 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
         words = f"starting a throw-away run, then killing a {victims} of it; this takes about a minute"
         print("\n".join(wrap(words, width=columns())), flush=True)
     exit_on_signals()
-    end_s, joins = time.monotonic() + arguments.timeout, arguments.rdzv_endpoint is not None
+    end_s = time.monotonic() + arguments.timeout
+    joins = arguments.rdzv_endpoint is not None
     results: dict[str, TimedRecovery] = {}
     policy = "schema_version: 1\n" if arguments.policy is None else Path(arguments.policy).absolute()
     with tempfile.TemporaryDirectory(prefix="lmres-bench-", ignore_cleanup_errors=True) as temporary:

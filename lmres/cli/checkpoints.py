@@ -42,7 +42,10 @@ def configure(parser: argparse.ArgumentParser) -> None:
         add = action.add_argument
         text = "the durable directory or its URL, or the folder of a run or a step in it (default: a running job)"
         add("directory", metavar="DIRECTORY", nargs="?", help=text)
-        default = "the one that a new job would continue from" if act is _export else "all"
+        if act is _export:
+            default = "the one that a new job would continue from"
+        else:
+            default = "all"
         add("--step", type=_NUMBER, metavar="STEP", help=f"default: {default}")
         if act is _export:
             add("--to", metavar="PATH", required=True, help="a folder, or a file that ends in .safetensors")
@@ -90,7 +93,8 @@ def _list(
     arguments: argparse.Namespace, output: CommandOutput, checkpoints: Checkpoints, steps: Sequence[KeptStep]
 ) -> int:
     first = defaults(steps)
-    every, steps = steps, select(steps, where=checkpoints.where, run_id=None, number=arguments.step)
+    every = steps
+    steps = select(steps, where=checkpoints.where, run_id=None, number=arguments.step)
     facts = [{**_facts(step), "default": any(step is each for each in first)} for step in steps]
     rows = [["run", "step", "generation", "ranks", "size", "state"]]
     for each in facts:
@@ -98,7 +102,10 @@ def _list(
         rows.append([*map(str, cells), ", ".join(_remarks(each))])
     lines = table(rows, width=columns(), shrink=(5,))
     lines += [clean(explain(step.damaged, _instead(every, step.run_id, "complete"))) for step in steps if step.damaged]
-    text = "\n".join(lines) if steps else f"{clean(checkpoints.where)} has no steps"
+    if steps:
+        text = "\n".join(lines)
+    else:
+        text = f"{clean(checkpoints.where)} has no steps"
     output.emit({"where": checkpoints.where, "steps": facts}, text)
     return 0
 
@@ -109,7 +116,9 @@ def _instead(steps: Sequence[KeptStep], run_id: str, good: str) -> str:
     if any(damage.kind in ("newer", "forbidden") for step in own for damage in step.damaged):
         return "A new job does not start"
     first = defaults(own)
-    return f"The newest {good} step is {first[0].key.step}" if first else f"No step is {good}"
+    if first:
+        return f"The newest {good} step is {first[0].key.step}"
+    return f"No step is {good}"
 
 
 def _facts(step: KeptStep) -> dict[str, Any]:
@@ -134,7 +143,10 @@ def _facts(step: KeptStep) -> dict[str, Any]:
 
 
 def _remarks(facts: dict[str, Any]) -> list[str]:
-    lacks = f" (no rank {first_few(facts['missing_ranks'])})" if facts["missing_ranks"] else ""
+    if facts["missing_ranks"]:
+        lacks = f" (no rank {first_few(facts['missing_ranks'])})"
+    else:
+        lacks = ""
     said = {
         "complete": facts["complete"],
         f"incomplete{lacks}": not facts["complete"],
@@ -162,11 +174,19 @@ def _verify(
     lines = []
     checked = [replace(step, damaged=tuple(damaged), copies=() if damaged else step.copies) for step, damaged in found]
     for step, damaged in found:
-        state = "DAMAGED" if damaged else "intact" if step.is_complete else f"incomplete: {step.lack}"
+        if damaged:
+            state = "DAMAGED"
+        elif step.is_complete:
+            state = "intact"
+        else:
+            state = f"incomplete: {step.lack}"
         lines += [f"run {step.run_id}, {step.key}: {state}", *(f"  {each}" for each in damaged)]
         if damaged or (step.folder and not step.is_complete):
             is_all = arguments.step is None
-            instead = _instead(checked, step.run_id, "intact") if is_all else "Without --step, all steps are verified"
+            if is_all:
+                instead = _instead(checked, step.run_id, "intact")
+            else:
+                instead = "Without --step, all steps are verified"
             lines.append(f"  {instead}. {damaged[0].remedy if damaged else REMEDIES['missing']}")
     has_complete = any(step.is_complete for step, _ in found)
     is_good = has_complete and not any(damaged for _, damaged in found)

@@ -79,7 +79,8 @@ class CommandOutput:
     def emit(self, value: Mapping[str, object], text: str) -> None:
         """Print the result: ``value`` as JSON, or ``text``. Call it once in a command."""
         if self.notes is not None:
-            notes, own = list(dict.fromkeys(self.notes)), value.get("notes")
+            notes = list(dict.fromkeys(self.notes))
+            own = value.get("notes")
             value = {**value, "notes": own + notes if isinstance(own, list) else notes}
             text += "".join(f"\nnote: {clean(note)}" for note in notes)
         if self.json:

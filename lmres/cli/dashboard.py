@@ -30,7 +30,10 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
 
     with LiveRun(run) as live, Dashboard(arguments.host, arguments.port, live, hold) as dashboard:
         free = "Every user of this host can read the page. Only draining and readmitting nodes needs"
-        text = free if dashboard.may_read_freely else "Reading the page, and draining and readmitting nodes, needs"
+        if dashboard.may_read_freely:
+            text = free
+        else:
+            text = "Reading the page, and draining and readmitting nodes, needs"
         text = f"{dashboard.url}\n{text} the token in this address.\nCtrl-C ends the dashboard."
         output.emit({"url": dashboard.url, "token": dashboard.token}, text)
         with contextlib.suppress(KeyboardInterrupt):

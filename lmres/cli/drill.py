@@ -26,7 +26,8 @@ MAX_LISTED = 10
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    add, minutes = parser.add_argument, up_to(100_000, "minutes")
+    add = parser.add_argument
+    minutes = up_to(100_000, "minutes")
     add("campaign", metavar="CAMPAIGN", help=f"{', '.join(SHIPPED)}, or the path of a YAML file")
     add("trace", metavar="FILE", nargs="?", help="trace for replay (default: the shipped one)")
     add("--policy", metavar="FILE", help="policy of the run, in place of the campaign's")
@@ -55,7 +56,8 @@ def chosen(arguments: argparse.Namespace) -> Campaign:
 def without_waiting(policy: Policy, own: Policy) -> Policy:
     """Return the user's policy with the campaign's own hang timeout and capture interval where it has ``auto``. With
     ``auto`` a drill would wait for minutes."""
-    detection, checkpoint = policy.detection, policy.checkpoint
+    detection = policy.detection
+    checkpoint = policy.checkpoint
     if detection.hang_timeout_s == AUTO:
         detection = replace(detection, hang_timeout_s=own.detection.hang_timeout_s)
     if checkpoint.interval_steps == AUTO:
@@ -65,7 +67,10 @@ def without_waiting(policy: Policy, own: Policy) -> Policy:
 
 def summary(bursts: Sequence[BurstScore], *, is_quorum: bool = False) -> list[list[str]]:
     """Return a table with a row for each kind of fault. Times are medians, apart from the longest and the pause."""
-    times = ("back s", "others stood s") if is_quorum else ("next step s", "longest")
+    if is_quorum:
+        times = ("back s", "others stood s")
+    else:
+        times = ("next step s", "longest")
     rows = [["fault", "times", "reported s", "class right", "place right", *times, "steps lost", ""]]
     groups: dict[str, list[BurstScore]] = {}
     for burst in bursts:
@@ -79,7 +84,8 @@ def summary(bursts: Sequence[BurstScore], *, is_quorum: bool = False) -> list[li
         rights = _share([fault.class_right for fault in faults]), _share([fault.place_right for fault in faults])
         reported_s, step_s = (seconds(median(values) if values else None) for values in (reported, steps))
         longest_s = seconds(max(pauses if is_quorum else steps, default=None))
-        lost, result = str(sum(burst.steps_lost for burst in group)), f"{failed} FAILED" if failed else "ok"
+        lost = str(sum(burst.steps_lost for burst in group))
+        result = f"{failed} FAILED" if failed else "ok"
         rows.append([name, str(len(group)), reported_s, *rights, step_s, longest_s, lost, result])
     return rows
 
@@ -92,8 +98,10 @@ def _share(values: Sequence[bool | None]) -> str:
 
 def totals(result: DrillResult) -> str:
     """Return what all faults have cost together. A right final state says nothing about that."""
-    bursts, lost = result.bursts, [burst.steps_lost for burst in result.bursts]
-    faults, pause_s = sum(len(burst.faults) for burst in bursts), sum(burst.pause_s or 0.0 for burst in bursts)
+    bursts = result.bursts
+    lost = [burst.steps_lost for burst in result.bursts]
+    faults = sum(len(burst.faults) for burst in bursts)
+    pause_s = sum(burst.pause_s or 0.0 for burst in bursts)
     return (
         f"faults: {faults}; time without a step: {pause_s:.0f} s; steps made again: {sum(lost)} of "
         f"{max((step.number for step in result.steps), default=0)}, at most {max(lost)} at once"
@@ -139,7 +147,10 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
 
     exit_on_signals()
     keep = arguments.keep is not None
-    folder = new_folder("--keep", arguments.keep) if keep else Path(tempfile.mkdtemp(prefix="lmres-drill-"))
+    if keep:
+        folder = new_folder("--keep", arguments.keep)
+    else:
+        folder = Path(tempfile.mkdtemp(prefix="lmres-drill-"))
     try:
         say("starting a throw-away run on this host")
         result = carry_out(campaign, due_faults(campaign, trace), folder, say)
@@ -147,7 +158,10 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     finally:
         if not keep:
             shutil.rmtree(folder, ignore_errors=True)
-    effective = effectiveness(result.bursts, result.steps, len(trace) / length_days(trace)) if trace else None
+    if trace:
+        effective = effectiveness(result.bursts, result.steps, len(trace) / length_days(trace))
+    else:
+        effective = None
     value = {
         "holds": result.holds,
         "problems": result.problems,

@@ -42,7 +42,10 @@ def choose(incidents: Sequence[Incident], wanted: str | None, removed: int = 0) 
     chosen = [i for i in incidents if wanted in (i.name, str(i.id)) or i.name == number]
     if not chosen:
         valid = ", ".join(i.name for i in incidents)
-        hint = f"valid here: {valid}, {LAST}" if valid else "this run has no incidents"
+        if valid:
+            hint = f"valid here: {valid}, {LAST}"
+        else:
+            hint = "this run has no incidents"
         raise ConfigError(f"no incident {shown(wanted)}; {hint}" + (f"; {_REMOVED.format(removed)}" if removed else ""))
     return chosen
 
@@ -68,7 +71,10 @@ def render_timeline(incident: Incident, width: int) -> list[str]:
     lines += [line for seen in incident.evidence for line in _observation_lines(seen, width)] or ["    none"]
     lines += ["", "  what the workers were doing"] if incident.workers else []
     for worker in incident.workers:
-        activity = f"{worker.phase} for {seconds(worker.phase_s)} s" if worker.phase else "not known"
+        if worker.phase:
+            activity = f"{worker.phase} for {seconds(worker.phase_s)} s"
+        else:
+            activity = "not known"
         step = f", step {worker.step}" if worker.step is not None else ""
         last = f", last collective {worker.last}" if worker.last else ""
         state = f", state {worker.state}" if worker.state else ""
@@ -94,7 +100,10 @@ def _result_lines(incident: Incident, width: int) -> list[str]:
     what = ", ".join(dict.fromkeys((incident.kind, incident.action)))
     lines = [cut(f"incident {incident.name}: {what}, {result}", width)]
     if incident.level is not None or incident.level_reason:
-        lost = f", {lost_text(incident.steps_lost)}" if incident.steps_lost is not None else ""
+        if incident.steps_lost is not None:
+            lost = f", {lost_text(incident.steps_lost)}"
+        else:
+            lost = ""
         reason = f": {incident.level_reason}" if incident.level_reason else ""
         lines += item(f"level {incident.level or 'not known'}{lost}{reason}", width, 2)
         lines += [f"  verified: {incident.verified}"] if incident.result == "recovered" else []
@@ -125,11 +134,15 @@ def _is_echo(observation: Observation) -> bool:
 
 def _observation_lines(observation: Observation, width: int) -> list[str]:
     echo = _is_echo(observation)
-    seen = f"seen by {observation.reporter}" if observation.reporter else "from the plan"
+    if observation.reporter:
+        seen = f"seen by {observation.reporter}"
+    else:
+        seen = "from the plan"
     pid = f", pid {observation.pid}" if observation.pid is not None else ""
     mark = " <- first cause" if observation.first else ""
     headline = cut(observation.headline, 160 if echo else 400)
-    status, ending = observation.exit_status, ""
+    status = observation.exit_status
+    ending = ""
     if status is not None and observation.exception is None:
         ending = f", signal {-status}" if status < 0 else f", exit code {status}"
     text = f"{headline} ({seen}{pid}{ending}){mark}"
@@ -147,19 +160,28 @@ def _observation_lines(observation: Observation, width: int) -> list[str]:
 def _plan_lines(incident: Incident, width: int) -> list[str]:
     if incident.plan_id is None:
         return item(f"no plan yet: {incident.decision}", width, 2)
-    when = "" if incident.plan_at_s is None else f" at {incident.plan_at_s:+.2f} s"
+    if incident.plan_at_s is None:
+        when = ""
+    else:
+        when = f" at {incident.plan_at_s:+.2f} s"
     lines = wrap(f"plan {incident.plan_id}{when}: {incident.action}", width=width, indent="  ")
     lines += wrap(incident.decision, width=width, indent="    ")
     if incident.exit_code is not None:
         lines.append(f"    the agents exit with code {incident.exit_code}")
     if incident.replica is not None and incident.moves and incident.starts_workers:
         nodes = first_few([move.after for move in incident.moves], 20)
-        healed = "" if incident.healed_from is None else f", and got the state from replica {incident.healed_from}"
+        if incident.healed_from is None:
+            healed = ""
+        else:
+            healed = f", and got the state from replica {incident.healed_from}"
         lines += wrap(f"replica {incident.replica} was started again on {nodes}{healed}", width=width, indent="    ")
     if incident.action != "stop":
         for move in incident.moves:
             changed = move.before is not None and move.before != move.after
-            text = f"{move.before or 'empty'} -> {move.after or 'empty'}" if changed else move.after or "empty"
+            if changed:
+                text = f"{move.before or 'empty'} -> {move.after or 'empty'}"
+            else:
+                text = move.after or "empty"
             lines += wrap(f"slot {move.slot}: {text}", width=width, indent="    ")
         lines += wrap(f"standby: {first_few(incident.standby, 20)}", width=width, indent="    ")
     how = "drained" if incident.failure_class == "drain" else "quarantined"
@@ -179,7 +201,10 @@ def render(
     if not incidents:
         lines = wrap(f"run {run_id}: no incidents", width=width)
     else:
-        lines = [cut(f"run {run_id}", width), *render_list(incidents, width), ""] if listed else []
+        if listed:
+            lines = [cut(f"run {run_id}", width), *render_list(incidents, width), ""]
+        else:
+            lines = []
         lines += render_timeline(incidents[-1], width)
     return "\n".join(lines + unreadable_lines(problems, width))
 
@@ -197,15 +222,19 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     if arguments.events:
-        source, removed = "events", 0
+        source = "events"
+        removed = 0
         relevant, problems = read_events(arguments.events)
         run_id, events = choose_run(relevant, given_run_id(arguments, os.environ))
         incidents = incidents_of_events(events)
     else:
-        source, run = "store", select_run(arguments)
+        source = "store"
+        run = select_run(arguments)
         with Observer(run) as observer:
-            run_id, snapshot = run.run_id, observer.read()
-        incidents, problems = incidents_of_run(snapshot.view), unreadable(snapshot)
+            run_id = run.run_id
+            snapshot = observer.read()
+        incidents = incidents_of_run(snapshot.view)
+        problems = unreadable(snapshot)
         removed = removed_incidents(snapshot.view)
     chosen = choose(incidents, arguments.id, removed)
     value = {"run_id": run_id, "source": source, "incidents": chosen, "removed": removed, "unreadable": problems}

@@ -44,7 +44,8 @@ def reason_or_command(text: str | None, command: str) -> str:
 
 
 def configure(name: str, parser: argparse.ArgumentParser) -> None:
-    add, seconds = parser.add_argument, up_to(86_400, "seconds")
+    add = parser.add_argument
+    seconds = up_to(86_400, "seconds")
     if name in ("drain", "readmit"):
         add("node", metavar="NODE", help="node id, as shown by lmres status")
     elif name == "stop":
@@ -64,8 +65,10 @@ def configure(name: str, parser: argparse.ArgumentParser) -> None:
 
 
 def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
-    name, has_succeeded = arguments.command.name, True
-    run, reason = select_run(arguments), reason_or_command(arguments.reason, name)
+    name = arguments.command.name
+    has_succeeded = True
+    run = select_run(arguments)
+    reason = reason_or_command(arguments.reason, name)
     result: HoldResult | StopResult | RehearsalResult | RollbackResult
     with Observer(run) as observer:
         if name == "rehearse":

@@ -39,7 +39,9 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def _workers(text: str) -> str:
-    return text if text in ("gpu", "xpu", "cpu", "auto") else str(between(int, 1, 4096)(text))
+    if text in ("gpu", "xpu", "cpu", "auto"):
+        return text
+    return str(between(int, 1, 4096)(text))
 
 
 def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
@@ -55,7 +57,8 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     if request.is_worker:
         words = _as_worker(words, f"--nproc-per-node={arguments.nproc_per_node}")
     elif arguments.alone:
-        words, os.environ[ALONE_VARIABLE] = _as_worker(words, "--standalone"), "1"
+        words = _as_worker(words, "--standalone")
+        os.environ[ALONE_VARIABLE] = "1"
     if not arguments.dry_run:
         return Supervisor(request).run(words)
     from lmres.prefix.rewrite import dry_run
@@ -74,7 +77,8 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
 
 def _request(arguments: argparse.Namespace) -> Request:
     """Check the options before anything starts. Paths become absolute, because a script may change its folder."""
-    policy, checkpoints = arguments.policy, arguments.checkpoints
+    policy = arguments.policy
+    checkpoints = arguments.checkpoints
     for option, value in (("--policy", policy), ("--checkpoints", checkpoints), ("--id", arguments.id)):
         if value is not None and not value.strip():
             raise ConfigError(f"{option}: found nothing; is a variable of your script not set?")
@@ -94,7 +98,10 @@ def _request(arguments: argparse.Namespace) -> Request:
 def _as_worker(words: Sequence[str], option: str) -> list[str]:
     """Return the torchrun command that starts this worker. Workers start warm if it names their Python itself."""
     if name := launcher_in(words)[0]:
-        needless = "--nproc-per-node or --alone" if name.startswith(("torch", "accelerate")) else name
+        if name.startswith(("torch", "accelerate")):
+            needless = "--nproc-per-node or --alone"
+        else:
+            needless = name
         raise ConfigError(f"the command is to be the worker, but {name} is a launcher; leave out {needless}")
     found = shutil.which(words[0])
     if found is None and words[0].endswith(".py") and Path(words[0]).is_file():

@@ -26,7 +26,9 @@ def select_run(arguments: argparse.Namespace, env: Mapping[str, str] = os.enviro
     run_id = given_run_id(arguments, env)
     about_store = {key: value for key, value in given_conf(arguments, env).items() if key in STORE_KEYS}
     if (run := _local_run(endpoint, run_id)) is not None:
-        endpoint, run_id, about_store = run.endpoint, run.run_id, run.conf | about_store
+        endpoint = run.endpoint
+        run_id = run.run_id
+        about_store = run.conf | about_store
     if not endpoint:
         raise ConfigError(
             "no run selected, and no lmres run is running on this host: give --rdzv-endpoint, the same as for torchrun "

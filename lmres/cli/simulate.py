@@ -26,21 +26,28 @@ from lmres.system.words import counted
 
 HELP = "play a planned run: how many standbys it needs, which intervals, and what goodput it gets"
 MAX_NODES = 100_000
-LEAST_RUNS, MOST_RUNS = 10, 200
+LEAST_RUNS = 10
+MOST_RUNS = 200
 FAULTS = 10_000
 """In all random runs together, if their number allows it. Runs with many faults differ less, so fewer are enough."""
 MAX_FAULTS = 2_000_000
 COLORS = ("#bbbbbb", "#0072b2", "#e69f00", "#d55e00", "#cc79a7", "#009e73", "#56b4e9", "#f0e442", "#000000")
 """Colors that stay apart for color-blind readers (Okabe and Ito)."""
-HEIGHT, LEFT, TOP, STEP = 320, 60, 50, 70
+HEIGHT = 320
+LEFT = 60
+TOP = 50
+STEP = 70
 HIGHEST = 3.0
 """A bar that is more times higher than the lowest one is cut, so that the others can be compared."""
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    count, amount = between(int, 0, MAX_NODES), between(float, 0.001, 1e6)
-    seconds, hours = between(float, 0.001, 1e6, "seconds"), between(float, 0.001, 1e6, "hours")
-    add, source = parser.add_argument, parser.add_mutually_exclusive_group()
+    count = between(int, 0, MAX_NODES)
+    amount = between(float, 0.001, 1e6)
+    seconds = between(float, 0.001, 1e6, "seconds")
+    hours = between(float, 0.001, 1e6, "hours")
+    add = parser.add_argument
+    source = parser.add_mutually_exclusive_group()
     add("--nodes", required=True, type=between(int, 1, MAX_NODES), help="number of nodes that train")
     add("--days", default=30.0, type=between(float, 0.01, 3650, "days"), help="length of the run (default: 30)")
     text = f"{', '.join(RATES)} or KIND=FAULTS_PER_NODE_AND_DAY; later ones replace earlier ones (default: llama3)"
@@ -117,7 +124,8 @@ def _drawing(arguments: argparse.Namespace, rates: Mapping[str, float]) -> Calla
     def draw(hosts: int) -> list[list[Fault]]:
         found = []
         for number in range(runs):
-            days, random = arguments.days, Random(arguments.seed + number)
+            days = arguments.days
+            random = Random(arguments.seed + number)
             drawn_faults = drawn(rates, repair_s=3600 * arguments.repair_hours, hosts=hosts, days=days, random=random)
             drawn_faults += replayed(trace, hosts=hosts, days=days, random=random)
             found.append(sorted(drawn_faults, key=lambda fault: fault.at_s))
@@ -129,10 +137,12 @@ def _drawing(arguments: argparse.Namespace, rates: Mapping[str, float]) -> Calla
 def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     if arguments.plot and not arguments.plot.endswith(".svg"):
         raise ConfigError(f"--plot: found {shown(arguments.plot)}; give a file that ends in .svg")
-    rates, restart = parse_rates(arguments.rates), arguments.restart_s
+    rates = parse_rates(arguments.rates)
+    restart = arguments.restart_s
     if arguments.events:
         known, span_s = measured(read_events(arguments.events)[0])
-        rates, restart = RUN_LOST | known, restart or span_s
+        rates = RUN_LOST | known
+        restart = restart or span_s
     starts_s = (_bench_restart_s(arguments.bench) if arguments.bench else None) or RESTART_S
     run = PlannedRun(
         nodes=arguments.nodes,
@@ -154,7 +164,9 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
 
 
 def _percent(share: float) -> str:
-    return f"{100 * share:.1f} %" if share >= 0.0005 or not share else f"{100 * share:.2f} %"
+    if share >= 0.0005 or not share:
+        return f"{100 * share:.1f} %"
+    return f"{100 * share:.2f} %"
 
 
 def _losses(row: Played) -> dict[str, float]:
@@ -164,8 +176,12 @@ def _losses(row: Played) -> dict[str, float]:
 
 def render(run: PlannedRun, advice: Advice, *, width: int) -> str:
     """Format the recommendation, a row for each number of standbys, and where the time goes."""
-    best, span = advice.best, f"{_percent(advice.best.low)} to {_percent(advice.best.high)}"
-    files = f"checkpoint.durable.interval_steps: {advice.durable_steps}" if advice.durable_steps else "no files"
+    best = advice.best
+    span = f"{_percent(advice.best.low)} to {_percent(advice.best.high)}"
+    if advice.durable_steps:
+        files = f"checkpoint.durable.interval_steps: {advice.durable_steps}"
+    else:
+        files = "no files"
     head = (
         f"Keep {counted(best.standbys, 'standby')} for {counted(run.nodes, 'node')}, with mode: {best.mode}, "
         f"checkpoint.interval_steps: {advice.capture_steps or 'auto'} and {files}. Expect a goodput of "
@@ -173,7 +189,8 @@ def render(run: PlannedRun, advice: Advice, *, width: int) -> str:
     )
     rows = [["standbys", "mode", "goodput", "bad run", "work of all hosts", "waits for a standby", "run ends"]]
     for row in advice.rows:
-        number, waits = f"{row.standbys}{' *' if row is best else ''}", row.lost["no standby"] * run.days * 24
+        number = f"{row.standbys}{' *' if row is best else ''}"
+        waits = row.lost["no standby"] * run.days * 24
         shares = map(_percent, (row.goodput, row.low, row.work))
         rows.append([number, row.mode, *shares, f"{waits:.1f} h", f"{row.ends:.1f}"])
     lost = ", ".join(f"{source} {_percent(share)}" for source, share in _losses(best).items())
@@ -205,10 +222,13 @@ def _plot(run: PlannedRun, advice: Advice) -> str:
     colors = dict(zip(sources, COLORS, strict=False))
     totals = [sum(parts.values()) for parts in found]
     top = min(max(totals), HIGHEST * min(totals)) or 1.0
-    width, bottom = LEFT + STEP * len(found) + 190, TOP + HEIGHT
+    width = LEFT + STEP * len(found) + 190
+    bottom = TOP + HEIGHT
     lines = [_text(LEFT, 24, f"Time of all hosts that is not used for training, {counted(run.nodes, 'node')}", size=15)]
     for number, (row, parts, total) in enumerate(zip(advice.rows, found, totals, strict=True)):
-        x, y, weight = LEFT + STEP * number, float(bottom), "bold" if row is advice.best else "normal"
+        x = LEFT + STEP * number
+        y = float(bottom)
+        weight = "bold" if row is advice.best else "normal"
         for source, share in parts.items():
             height = min(HEIGHT * share / top, y - TOP)
             y -= height
@@ -218,7 +238,8 @@ def _plot(run: PlannedRun, advice: Advice) -> str:
         lines.append(_text(x + 23, bottom + 18, str(row.standbys), weight=weight, anchor="middle"))
     lines.append(_text(LEFT + STEP * len(found) / 2 - 12, bottom + 38, "standbys (bold: recommended)", anchor="middle"))
     for number, source in enumerate(reversed(sources)):
-        x, y = LEFT + STEP * len(found) + 10, TOP + 22 * number
+        x = LEFT + STEP * len(found) + 10
+        y = TOP + 22 * number
         lines.append(f'<rect x="{x}" y="{y}" width="14" height="14" fill="{colors[source]}"/>')
         lines.append(_text(x + 20, y + 12, source))
     size = f'width="{width}" height="{bottom + 50}"'

@@ -114,7 +114,10 @@ def _summary(value: RunStatus, width: int) -> list[str]:
 
 
 def mode_text(value: RunStatus) -> str:
-    text = value.mode if value.epoch is None else f"{value.mode}, epoch {value.epoch}"
+    if value.epoch is None:
+        text = value.mode
+    else:
+        text = f"{value.mode}, epoch {value.epoch}"
     if value.untrained_share is not None:
         text += f"; {value.untrained_share:.1%} of the batches were not trained ({value.untrained_batches})"
     return text
@@ -139,11 +142,19 @@ def replica_lines(value: RunStatus, width: int) -> list[str]:
 def resume_text(tried: LastResume) -> str:
     """Say how the last try went."""
     if tried.generation is None:
-        return "none: the training state is not kept" if tried.level == "none" else tried.level
+        if tried.level == "none":
+            return "none: the training state is not kept"
+        return tried.level
     took = f", {tried.total_s:.2f} s" if tried.total_s is not None else ""
-    lost = f", {lost_text(tried.steps_lost)}" if tried.steps_lost is not None else ""
+    if tried.steps_lost is not None:
+        lost = f", {lost_text(tried.steps_lost)}"
+    else:
+        lost = ""
     reason = f": {tried.reason}" if tried.reason else ""
-    proof = f"; proved by {tried.proved_by}" if tried.proved_by else "; not proved yet" * (tried.level == "exact")
+    if tried.proved_by:
+        proof = f"; proved by {tried.proved_by}"
+    else:
+        proof = "; not proved yet" * (tried.level == "exact")
     return f"{tried.level} at the last try (generation {tried.generation}{took}{lost}){reason}{proof}"
 
 
@@ -172,7 +183,10 @@ def _node_lines(value: RunStatus, width: int) -> list[str]:
     lines = table(rows, width=width, shrink=(3, 4, 9) if domains else (3, 4))
     for n in nodes:
         if n.reason:
-            advice = f"; to use it again: lmres readmit {n.node_id}" if n.taken_out else ""
+            if n.taken_out:
+                advice = f"; to use it again: lmres readmit {n.node_id}"
+            else:
+                advice = ""
             lines += item(f"{n.node_id}: {n.reason}{advice}", width, 2)
     there = [n for n in nodes if n.role != "gone"]
     if len({n.kernel for n in there if n.kernel}) > 1:  # a cause of stragglers and of failing collectives
@@ -182,11 +196,15 @@ def _node_lines(value: RunStatus, width: int) -> list[str]:
         return lines
     if pids := [f"{' '.join(map(str, n.worker_pids))} ({n.node_id})" for n in there if n.worker_pids]:
         lines += ["", *wrap(f"pids of the workers: {first_few(pids, 4)}", width=width)]
-    warm, wanted = {n.node_id: n.warm_workers for n in there if n.warm_workers is not None}, value.local_world_size
+    warm = {n.node_id: n.warm_workers for n in there if n.warm_workers is not None}
+    wanted = value.local_world_size
     is_wrapped = any(n.role == "active" and n.warm_workers is None for n in there)  # a standby cannot know that
     if warm and wanted is not None and not is_wrapped:
         missing = ", ".join(f"{node_id} ({ready} of {wanted})" for node_id, ready in warm.items() if ready < wanted)
-        text = f"are not ready yet on {missing}: a restart is slower" if missing else "are ready on every node"
+        if missing:
+            text = f"are not ready yet on {missing}: a restart is slower"
+        else:
+            text = "are ready on every node"
         lines += ["", *wrap(f"warm workers {text}", width=width)]
     return lines + _state_lines(there, width, is_recovering=value.state == "recovering")
 
@@ -201,10 +219,12 @@ def _state_lines(nodes: Sequence[NodeStatus], width: int, *, is_recovering: bool
     problems = []
     lacking: dict[str, dict[str, VaultSummary]] = {}  # nodes that lack the same share a line
     for node_id, state in kept:
-        copies = (
-            f"{state.copies} of {state.copies_wanted}" if state.safe_step is not None and node_id in copied else "-"
-        )
-        steps, memory = (state.safe_step, state.verified_step), (state.memory_bytes, state.memory_limit_bytes)
+        if state.safe_step is not None and node_id in copied:
+            copies = f"{state.copies} of {state.copies_wanted}"
+        else:
+            copies = "-"
+        steps = (state.safe_step, state.verified_step)
+        memory = (state.memory_bytes, state.memory_limit_bytes)
         rows.append([node_id, *map(dashed, steps), copies, *map(size_text, memory), dashed(state.durable_step)])
         problems += item(f"{node_id}: {state.problem}", width, 2) if state.problem else []
         if state.buffers is not None and state.state_bytes + state.copies_bytes:
@@ -215,7 +235,10 @@ def _state_lines(nodes: Sequence[NodeStatus], width: int, *, is_recovering: bool
     for lacks, states in lacking.items():
         state = max(states.values(), key=lambda state: state.state_bytes + state.copies_bytes)
         sizes = f"{size_text(state.state_bytes)} of state and {size_text(state.copies_bytes)} of copies"
-        text = f"{NO_MEMORY_FOR[lacks]}: {state.shortage}" if lacks else f"everything fits: {state.buffers} x ({sizes})"
+        if lacks:
+            text = f"{NO_MEMORY_FOR[lacks]}: {state.shortage}"
+        else:
+            text = f"everything fits: {state.buffers} x ({sizes})"
         lines += item(f"{first_few(states, 20)}: {text}", width, 2)
     return lines
 
@@ -224,11 +247,14 @@ def _cost_lines(value: RunStatus, width: int) -> list[str]:
     """Show the interval of snapshots and its reason, what a failure would cost, and how long the program waits."""
     states = [n.state for n in value.nodes if n.state is not None and n.role == "active"]
     choices = [state.interval_choice for state in states if state.interval_choice is not None]
-    share, choice = value.waiting_share, max(choices, key=lambda choice: choice.steps, default=None)
+    share = value.waiting_share
+    choice = max(choices, key=lambda choice: choice.steps, default=None)
     if share is None or choice is None:
         return []
-    steps, budget = choice.steps, value.overhead_budget
-    interval_s, behind_s = steps * choice.step_s, value.lag.safe_after_s if value.lag is not None else 0.0
+    steps = choice.steps
+    budget = value.overhead_budget
+    interval_s = steps * choice.step_s
+    behind_s = value.lag.safe_after_s if value.lag is not None else 0.0
     between = duration_text(choice.between_failures_s)
     why = WHY[choice.reason].format(budget="" if budget is None else f" ({budget:.2%})", between=between)
     notes = [
@@ -253,15 +279,22 @@ def _every(steps: int) -> str:
 def role_text(node: NodeStatus) -> str:
     slot = node.slot
     if node.role == "active":
-        doing = "active" if node.replica_state in (None, "training") else str(node.replica_state).replace("_", " ")
+        if node.replica_state in (None, "training"):
+            doing = "active"
+        else:
+            doing = str(node.replica_state).replace("_", " ")
         return f"{doing} slot {slot}"
-    return node.role if slot is None else f"{node.role} (slot {slot})"
+    if slot is None:
+        return node.role
+    return f"{node.role} (slot {slot})"
 
 
 def ranks_text(ranks: Sequence[int]) -> str:
     if not ranks:
         return "-"
-    return str(ranks[0]) if len(ranks) == 1 else f"{ranks[0]}-{ranks[-1]}"
+    if len(ranks) == 1:
+        return str(ranks[0])
+    return f"{ranks[0]}-{ranks[-1]}"
 
 
 def age_text(node: NodeStatus) -> str:
@@ -291,7 +324,8 @@ def chart_lines(history: StepHistory, width: int) -> list[str]:
     (start, _), (end, _), low, high = points[0], points[-1], min(steps), max(steps)
     left = len(str(high))
     count = min(CHART_COLUMNS, width - left - 2)
-    rows, axis = [[" "] * count for _ in range(CHART_ROWS)], ["-"] * count
+    rows = [[" "] * count for _ in range(CHART_ROWS)]
+    axis = ["-"] * count
     for column in range(count):
         time = min(end, start + (end - start) * column / (count - 1))
         after = bisect_left(points, time, key=lambda point: point[0])

@@ -34,7 +34,9 @@ def clean(value: object) -> str:
 def cut(text: str, width: int) -> str:
     """Clean the text, cut it to the width, and mark the cut with '..'."""
     text = clean(text)
-    return text if len(text) <= width else f"{text[: max(0, width - 2)]}.."
+    if len(text) <= width:
+        return text
+    return f"{text[: max(0, width - 2)]}.."
 
 
 def wrap(text: str, *, width: int, indent: str = "", hanging: str | None = None) -> list[str]:
@@ -95,6 +97,8 @@ def size_text(count: int) -> str:
     value = float(count)
     for unit in ("B", "KiB", "MiB", "GiB"):
         if value < 1024:
-            return f"{value:.0f} {unit}" if unit == "B" else f"{value:.1f} {unit}"
+            if unit == "B":
+                return f"{value:.0f} {unit}"
+            return f"{value:.1f} {unit}"
         value /= 1024
     return f"{value:.1f} TiB"

@@ -44,7 +44,8 @@ SILENT_S = 3.0
 LEAVE_KEYS = (b"q", b"Q", b"\x1b", b"\x04", b"")
 """q, Escape, Ctrl-D, and a terminal that is gone. Ctrl-C is a signal."""
 GLUE = "\xa0"
-BARS, ASCII_BARS = "▁▂▃▄▅▆▇█", "_.,-~*'^"
+BARS = "▁▂▃▄▅▆▇█"
+ASCII_BARS = "_.,-~*'^"
 SIGNS = {"repeated": "r", "rolled_back": "<", "reported": "?", "left_out": "x", "stopped": "#"}
 """What was done with steps. In a column with several, the last one shows."""
 STYLES = {"ok": "bold green", "warning": "bold yellow", "stopped": "bold", "failed": "bold red"}
@@ -53,7 +54,10 @@ STYLES = {"ok": "bold green", "warning": "bold yellow", "stopped": "bold", "fail
 def render(view: LiveView, incidents: Sequence[Incident], width: int, height: int) -> list[tuple[str, str]]:
     """Return the lines for a terminal of this size, each with its style. All text is cleaned."""
     status = view.status
-    now = "" if status.history.time is None else f"  {clock_text(status.history.time)}"
+    if status.history.time is None:
+        now = ""
+    else:
+        now = f"  {clock_text(status.history.time)}"
     lines = [(cut(f"{view.run_id}  {words.state_text(status)}{now}", width), STYLES[view.health])]
     for text in filter(None, (status.reason, status.advice)):
         lines += [(line, "") for line in wrap(cut(text, 3 * width), width=width)]
@@ -74,7 +78,10 @@ def render(view: LiveView, incidents: Sequence[Incident], width: int, height: in
 
 def _number_lines(view: LiveView, width: int) -> list[str]:
     share = view.status.waiting_share
-    speed = "" if view.steps_per_s is None else f", {view.steps_per_s:.3g} a second"
+    if view.steps_per_s is None:
+        speed = ""
+    else:
+        speed = f", {view.steps_per_s:.3g} a second"
     found = {
         "step": f"{view.status.step}{speed}" if view.status.step is not None else None,
         "restorable": view.restorable_step,
@@ -94,7 +101,8 @@ def _side_by_side(texts: Iterable[str], width: int) -> list[str]:
 def _loss_lines(losses: LossHistory, width: int) -> list[str]:
     """Draw the highest loss of the steps in each column, and below it what was done with them."""
     (start, end), (low, high) = losses.steps, losses.scale
-    count, bars = min(words.CHART_COLUMNS, width), BARS if sys.stdout.encoding == "utf-8" else ASCII_BARS
+    count = min(words.CHART_COLUMNS, width)
+    bars = BARS if sys.stdout.encoding == "utf-8" else ASCII_BARS
 
     def column(step: int) -> int:
         return max(0, min(step, end) - start) * (count - 1) // max(1, end - start)
@@ -118,7 +126,8 @@ def _loss_lines(losses: LossHistory, width: int) -> list[str]:
 
 def _node_lines(status: RunStatus, width: int, room: int) -> list[tuple[str, str]]:
     """Format a line for each node, as far as there is room. Nodes that need attention come first if there is not."""
-    nodes, replicas = status.nodes, {replica.replica: replica for replica in status.replicas}
+    nodes = status.nodes
+    replicas = {replica.replica: replica for replica in status.replicas}
     is_too_long = len(nodes) >= room
     shown = sorted(nodes, key=lambda n: not needs_attention(n))[: max(0, room - 2)] if is_too_long else nodes
     columns = ["NODE", "ROLE", "STEP", "HEARTBEAT"]

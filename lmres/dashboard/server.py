@@ -57,7 +57,10 @@ class RequestRefused(Exception):
 
 def is_address_or_localhost(header: str) -> bool:
     """Return whether a Host header has an address or ``localhost``."""
-    host = header.rpartition(":")[0] if not header.endswith("]") and ":" in header else header
+    if not header.endswith("]") and ":" in header:
+        host = header.rpartition(":")[0]
+    else:
+        host = header
     try:
         ipaddress.ip_address(host.strip("[]"))
     except ValueError:
@@ -72,7 +75,8 @@ class Dashboard(ThreadingHTTPServer):
     """
 
     def __init__(self, host: str, port: int, run: LiveRun, hold: Callable[[str, Kind, str | None], HoldResult]) -> None:
-        self.run, self.hold = run, hold
+        self.run = run
+        self.hold = hold
         self.token = secrets.token_urlsafe(24)
         self._free = threading.BoundedSemaphore(MAX_CONNECTIONS)
         try:
@@ -90,8 +94,12 @@ class Dashboard(ThreadingHTTPServer):
     @property
     def url(self) -> str:
         """The address with the token. A browser never sends the part after ``#``."""
-        host, port = str(self.server_address[0]), self.server_address[1]
-        name = socket.gethostname() if ipaddress.ip_address(host).is_unspecified else host
+        host = str(self.server_address[0])
+        port = self.server_address[1]
+        if ipaddress.ip_address(host).is_unspecified:
+            name = socket.gethostname()
+        else:
+            name = host
         return f"http://{f'[{name}]' if ':' in name else name}:{port}/#token={self.token}"
 
     def process_request(self, request: _Request, client_address: tuple[str, int]) -> None:
@@ -146,11 +154,18 @@ class PageHandler(BaseHTTPRequestHandler):
     def _check_token(self) -> None:
         given = self.headers.get(TOKEN_HEADER, "")
         if not hmac.compare_digest(given.encode(), self.server.token.encode()):
-            message = "wrong token: lmres dashboard has printed the right one" if given else "this needs the token"
+            if given:
+                message = "wrong token: lmres dashboard has printed the right one"
+            else:
+                message = "this needs the token"
             raise RequestRefused(HTTPStatus.FORBIDDEN, message)
 
     def _answer(self) -> None:
-        status, kind = HTTPStatus.OK, "text/html; charset=utf-8" if self.path == "/" else "application/json"
+        status = HTTPStatus.OK
+        if self.path == "/":
+            kind = "text/html; charset=utf-8"
+        else:
+            kind = "application/json"
         try:
             if self.server.may_read_freely and not is_address_or_localhost(self.headers.get("Host", "")):
                 raise RequestRefused(HTTPStatus.MISDIRECTED_REQUEST, "open this page as localhost or by its address")
@@ -168,7 +183,8 @@ class PageHandler(BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(body)
 
-    do_GET = do_POST = _answer
+    do_GET = _answer
+    do_POST = do_GET
 
     def log_message(self, format: str, *args: object) -> None:
         """Print nothing: a page asks every second."""

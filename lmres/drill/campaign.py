@@ -67,7 +67,9 @@ class FaultLine(Section):
 
     @property
     def kinds(self) -> tuple[str, ...]:
-        return (self.what,) if isinstance(self.what, str) else self.what
+        if isinstance(self.what, str):
+            return (self.what,)
+        return self.what
 
     def problems(self) -> Iterator[tuple[str, str]]:
         yield from _unknown("what", self.kinds)
@@ -127,7 +129,8 @@ class Campaign(Section):
             )
         if self.policy.mode != "quorum":
             return
-        quorum, active = self.policy.quorum, self.cluster.active
+        quorum = self.policy.quorum
+        active = self.cluster.active
         if quorum.world != "fixed":
             yield "policy.quorum.world", f"found {quorum.world}; allowed in a drill, which follows each slot: fixed"
         if quorum.algorithm != "ddp" and not self.program:
@@ -211,7 +214,8 @@ def replayed(trace: Sequence[TracedFault], seconds: float, standbys: int) -> lis
     found: list[Due] = []
     out_until: list[float] = []
     for outage in trace:
-        at_s, end_s = outage.start_days * scale, min(outage.end_days * scale, seconds)
+        at_s = outage.start_days * scale
+        end_s = min(outage.end_days * scale, seconds)
         out_until = [each for each in out_until if each > at_s]
         if len(out_until) < standbys and (not found or at_s >= found[-1].at_s + LEAST_GAP_S):
             out_until.append(end_s)
@@ -222,4 +226,8 @@ def replayed(trace: Sequence[TracedFault], seconds: float, standbys: int) -> lis
 def replayed_kind(kind: str) -> str:
     """Return the fault that stands for a real one of this kind."""
     name = kind.title().rstrip(".")
-    return "drain" if name in PLANNED else "kill_node" if name in map(str.title, SUDDEN) else "unhealthy"
+    if name in PLANNED:
+        return "drain"
+    if name in map(str.title, SUDDEN):
+        return "kill_node"
+    return "unhealthy"

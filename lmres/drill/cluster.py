@@ -210,7 +210,8 @@ class Node:
         The store lives on, as if it was on another host.
         """
         victims = [self.process.pid, *(c.pid for c in psutil.Process(self.process.pid).children(recursive=True))]
-        store, when = self.store_pid(), time.time()
+        store = self.store_pid()
+        when = time.time()
         for pid in victims:
             if pid != store:
                 with contextlib.suppress(ProcessLookupError):

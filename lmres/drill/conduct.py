@@ -60,18 +60,21 @@ class DrillResult:
 def policy_of(campaign: Campaign, folder: Path) -> Policy:
     """Return the campaign's policy, with a health command that the drill can make fail, and without a webhook. A
     relative directory for checkpoints lies in the drill's folder."""
-    detection, checkpoint = campaign.policy.detection, campaign.policy.checkpoint
+    detection = campaign.policy.detection
+    checkpoint = campaign.policy.checkpoint
     if (directory := checkpoint.durable.directory) is not None and "://" not in directory and directory[0] != "~":
         checkpoint = replace(checkpoint, durable=replace(checkpoint.durable, directory=str(folder / directory)))
     sick = f"{shlex.quote(str(folder))}/unhealthy-$LMRES_NODE_ID"
-    command, own = f"if test -e {sick}; then cat {sick}; exit 1; fi", detection.health.command
+    command = f"if test -e {sick}; then cat {sick}; exit 1; fi"
+    own = detection.health.command
     health = replace(detection.health, command=command if own is None else f"{command}; {own}")
     observe = replace(campaign.policy.observe, webhook=None)  # planted faults must not alarm a person on call
     return replace(campaign.policy, checkpoint=checkpoint, detection=replace(detection, health=health), observe=observe)
 
 
 def rules_of(campaign: Campaign) -> Rules:
-    ranks, detection = campaign.cluster.active * campaign.cluster.workers, campaign.policy.detection
+    ranks = campaign.cluster.active * campaign.cluster.workers
+    detection = campaign.policy.detection
     reactions = {"straggler": detection.straggler.action, "silent_corruption": detection.corruption.action}
     if ranks < LEAST_VOTERS:  # it is not known which of the two is slow
         reactions["straggler"] = "report"
@@ -98,7 +101,8 @@ class Conductor:
 
     def run(self, due: Iterable[Due]) -> None:
         """Cause all faults, and wait for the recovery from the last one. Raises ClusterError."""
-        steps, limit_s = self.nodes.steps, self.campaign.minutes * 60
+        steps = self.nodes.steps
+        limit_s = self.campaign.minutes * 60
         self._until("the first step", lambda: bool(steps), START_S)
         began_s = time.monotonic()
         for each in due:
@@ -113,7 +117,10 @@ class Conductor:
                     raise RunFailed(f"{kind}: no node is suitable; the run has not recovered from the faults before")
                 if planted is not None:
                     self.planted.append(planted)
-                    place = planted.node if planted.rank is None else f"rank {planted.rank} on {planted.node}"
+                    if planted.rank is None:
+                        place = planted.node
+                    else:
+                        place = f"rank {planted.rank} on {planted.node}"
                     self.say(f"{KINDS[kind].text}: {place}")
                     self._has_recovered = False
         self._recover()
@@ -161,7 +168,8 @@ class Conductor:
 
     def end(self) -> list[str]:
         """Let the run end. Returns what is not as expected. Raises ClusterError."""
-        nodes, cluster = self.nodes, self.nodes.cluster
+        nodes = self.nodes
+        cluster = self.nodes.cluster
         nodes.repair_living()
         # An agent that joins too late would wait for a run that is over.
         self._until("all agents to join", nodes.all_joined, START_S)
@@ -198,7 +206,8 @@ def digests(cluster: Cluster) -> set[str]:
 
 def carry_out(campaign: Campaign, due: Iterable[Due], folder: Path, say: Callable[[str], None]) -> DrillResult:
     """Run the campaign in this folder. All its processes are ended when it returns or raises."""
-    size, ranks = campaign.cluster, campaign.cluster.active * campaign.cluster.workers
+    size = campaign.cluster
+    ranks = campaign.cluster.active * campaign.cluster.workers
     names = tuple(f"node{number}" for number in range(1, size.active + size.standbys + 1))
     folder.mkdir(parents=True, exist_ok=True)
     cluster = Cluster(
@@ -210,12 +219,14 @@ def carry_out(campaign: Campaign, due: Iterable[Due], folder: Path, say: Callabl
         program=campaign.program or (str(shutil.copy(PROGRAM, folder)),),
         env={"DRILL_FOLDER": str(folder), "DRILL_STEP_S": str(STEP_S), "DRILL_MODE": campaign.policy.mode},
     )
-    observer, chance = Observer(RunAddress(cluster.endpoint, cluster.run_id)), random.Random(campaign.seed)
+    observer = Observer(RunAddress(cluster.endpoint, cluster.run_id))
+    chance = random.Random(campaign.seed)
     nodes = DrillNodes(
         cluster=cluster, observer=observer, prints_steps=not campaign.program, names=names, chance=chance
     )
     conductor = Conductor(campaign=campaign, nodes=nodes, say=say)
-    digest, problems = None, []
+    digest = None
+    problems = []
     with cluster, observer:
         try:
             nodes.start()

@@ -175,7 +175,9 @@ class DrillNodes:
         if not there or (kind in LETHAL and len(joined) == 1):
             return None
         name = self.chance.choice(there)
-        at_s, rank, pid = time.time(), None, None
+        at_s = time.time()
+        rank = None
+        pid = None
         if kind in ("kill_worker", "stop_worker", "slow") or KINDS[kind].inside:
             self.read()
             starts = [e for e in self.events if e["event"] == "generation_started" and e["node_id"] == name]
@@ -198,7 +200,8 @@ class DrillNodes:
 
     def _hurt_worker(self, kind: str, name: str, rank: int, worker: psutil.Process) -> float:
         """Cause the fault, or let the built-in program do that. Returns the time."""
-        at_s, when = time.time(), self.cluster.folder / f"fault-{rank}.when"
+        at_s = time.time()
+        when = self.cluster.folder / f"fault-{rank}.when"
         if KINDS[kind].inside:
             when.unlink(missing_ok=True)
             replace_text(self.cluster.folder / f"fault-{rank}", kind)
@@ -232,7 +235,8 @@ class DrillNodes:
 
     def _kill_helpers(self, module: str, name: str) -> None:
         """Kill the helper processes of a node. Their command lines contain the agent's pid or state folder."""
-        agent, folder = str(self.agents[name].process.pid), f"{self.cluster.folder / name}/"
+        agent = str(self.agents[name].process.pid)
+        folder = f"{self.cluster.folder / name}/"
         for process in self.cluster.processes():
             with contextlib.suppress(psutil.Error):
                 words = process.cmdline()

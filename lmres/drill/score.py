@@ -67,7 +67,9 @@ class Rules:
         return KINDS[fault.kind].restarts and KINDS[fault.kind].expected not in self.only_reported
 
     def replica(self, fault: Planted) -> int | None:
-        return None if self.replica_nodes is None or fault.slot is None else fault.slot // self.replica_nodes
+        if self.replica_nodes is None or fault.slot is None:
+            return None
+        return fault.slot // self.replica_nodes
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -126,7 +128,8 @@ def score(
 def _burst(
     faults: list[Planted], until_s: float, events: list[EventFields], steps: list[StepSeen], rules: Rules
 ) -> BurstScore:
-    since_s, last_s = faults[0].at_s, faults[-1].at_s
+    since_s = faults[0].at_s
+    last_s = faults[-1].at_s
     committed = _named(events, "plan_committed")
     # An agent that was frozen may still report what happened to its workers before.
     before = {n: g for g, plan in sorted(committed.items()) if plan["time"] <= since_s for n in _replicas(plan)}
@@ -159,7 +162,10 @@ def _burst(
         return is_reported and any(calm_s < step.at_s < until_s for step in steps)
 
     recovered = all(map(has_recovered, {*map(rules.replica, faults), *(n for e in plans for n in _replicas(e))}))
-    problems = [] if recovered else ["training did not continue" + (" on all replicas" if rules.replica_nodes else "")]
+    if recovered:
+        problems = []
+    else:
+        problems = ["training did not continue" + (" on all replicas" if rules.replica_nodes else "")]
     problems += [f"false verdict: {detail}" for detail in sorted(false)]
     problems += _problems(scores[0], rules) if len(faults) == 1 else []
     if len(faults) == 1 or rules.replica_nodes:

@@ -120,7 +120,8 @@ def _decimal_mark(rows: list[_Row], separator: str) -> str:
 
 def _outage(line: int, cells: dict[str, str], mark: str) -> TracedFault:
     def days(column: str) -> float:
-        text, other = cells[column], "," if mark == "." else "."
+        text = cells[column]
+        other = "," if mark == "." else "."
         if re.fullmatch(rf"[1-9]\d{{0,2}}([{other}'\u2019\s]\d{{3}})+([{mark}]\d*)?", text):
             text = re.sub(rf"[^\d{mark}]", "", text)
         try:
@@ -134,8 +135,10 @@ def _outage(line: int, cells: dict[str, str], mark: str) -> TracedFault:
 
     if not cells["node"]:
         raise _BadLine(line, "node: found nothing; expected: the name of a server in each row, also if it is repeated")
-    start, end = cells["start_days"], cells["end_days"]
-    start_days, end_days = days("start_days"), days("end_days") if end else math.inf
+    start = cells["start_days"]
+    end = cells["end_days"]
+    start_days = days("start_days")
+    end_days = days("end_days") if end else math.inf
     if end_days < start_days:
         raise _BadLine(line, f"end_days: found {end}; expected: at least start_days, {start}")
     return TracedFault(node=cells["node"], start_days=start_days, end_days=end_days, kind=cells["kind"])

@@ -58,7 +58,9 @@ class Rows(TensorDataset):  # type: ignore[misc]
 class Net(nn.Module):  # type: ignore[misc]
     def __init__(self) -> None:
         super().__init__()
-        self.inner, self.drop, self.outer = nn.Linear(32, 64), nn.Dropout(0.1), nn.Linear(64, 4)
+        self.inner = nn.Linear(32, 64)
+        self.drop = nn.Dropout(0.1)
+        self.outer = nn.Linear(64, 4)
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         time.sleep(STEP_S)
@@ -113,7 +115,9 @@ def main() -> None:
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
     schedule = torch.optim.lr_scheduler.CosineAnnealingWarmRestarts(optimizer, 100)
     torch.manual_seed(11 + rank)
-    step, epoch, ends = 0, 0, False
+    step = 0
+    epoch = 0
+    ends = False
     while not ends:
         sampler.set_epoch(epoch)
         for inputs, labels in loader:

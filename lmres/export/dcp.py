@@ -55,13 +55,15 @@ class _Planner(DefaultSavePlanner):  # type: ignore[misc]
         for start in itertools.product(*(range(0, size, step) for size, step in zip(whole.shape, steps, strict=True))):
             sizes = [min(step, size - at) for at, step, size in zip(start, steps, whole.shape, strict=True)]
             chunk = ChunkStorageMetadata(offsets=torch.Size(start), sizes=torch.Size(sizes))
-            index, data = replace(item.index, offset=chunk.offsets), replace(item.tensor_data, chunk=chunk)
+            index = replace(item.index, offset=chunk.offsets)
+            data = replace(item.tensor_data, chunk=chunk)
             yield replace(item, index=index, type=WriteItemType.SHARD, tensor_data=data)
 
     def resolve_data(self, write_item: WriteItem) -> object:
         if write_item.type != WriteItemType.SHARD:
             return super().resolve_data(write_item)
-        whole, chunk = self.wholes[id(self.state_dict[write_item.index.fqn])], write_item.tensor_data.chunk
+        whole = self.wholes[id(self.state_dict[write_item.index.fqn])]
+        chunk = write_item.tensor_data.chunk
         if whole not in self._last:
             self._last.clear()  # before the next one is read
             self._last[whole] = whole.read()
@@ -98,7 +100,10 @@ def write_dcp(folder: Path, state: dict[str, object]) -> None:
     size = 0
     for item in plan.items:
         data = item.tensor_data
-        more = 0 if data is None else math.prod(data.chunk.sizes) * data.properties.dtype.itemsize
+        if data is None:
+            more = 0
+        else:
+            more = math.prod(data.chunk.sizes) * data.properties.dtype.itemsize
         if files[-1] and size + more > most_bytes:
             files.append([])
             size = 0

@@ -38,7 +38,8 @@ class Directory:
             raise ConfigError(f"DIRECTORY: {self.where} is no folder; give the checkpoint.durable.directory of the run")
 
     def steps(self) -> list[KeptStep]:
-        storage, steps = storage_of(self._place), []
+        storage = storage_of(self._place)
+        steps = []
         try:
             for folders in _runs(storage, self._place):
                 storage.ahead(storage.list, folders)
@@ -85,7 +86,9 @@ def _read_run(storage: Storage[Place], folders: Sequence[Place], run_id: str = "
     read = [(folder, step) for folder in folders if (step := _read_step(storage, folder, run_id)) is not None]
     runs = {step.run_id for _, step in read if step.run_id}
     named = [run for run in runs if layout.run_folder("/", run).name == folders[0].parent.name]
-    return _read_run(storage, folders, named[0]) if named and len(runs) > 1 else read
+    if named and len(runs) > 1:
+        return _read_run(storage, folders, named[0])
+    return read
 
 
 def _read_step(storage: Storage[Place], folder: Place, run_id: str) -> KeptStep | None:
@@ -107,7 +110,8 @@ def _read_step(storage: Storage[Place], folder: Place, run_id: str) -> KeptStep 
             if path.name not in drafted:  # else its writer has not finished
                 damaged.append(Damage.of(path, error))
             continue
-        run_id, key = run_id or its_run, key or copy.key
+        run_id = run_id or its_run
+        key = key or copy.key
         if (its_run, copy.key, layout.manifest_name(copy.rank)) != (run_id, key, path.name):
             problem = f"belongs to rank {copy.rank} in {copy.key} of the run {its_run!r}"
             damaged.append(Damage(file=str(path), problem=problem, kind="foreign"))

@@ -55,7 +55,9 @@ class Model:
     optimizers: tuple[dict[str, object], ...] = ()
 
     def __str__(self) -> str:
-        return f"{self.name} ({self.kind})" if self.kind else self.name
+        if self.kind:
+            return f"{self.name} ({self.kind})"
+        return self.name
 
 
 def choose_model(stages: Stages, name: str | None, submodule: str | None) -> Model:
@@ -65,7 +67,8 @@ def choose_model(stages: Stages, name: str | None, submodule: str | None) -> Mod
     main = [[root for root in of_stage if root.parameters.keys() & trained] or of_stage for of_stage in roots]
     if len(stages.all) > 1:
         note = f"the model is joined from {len(stages.all)} groups of ranks, which hold different parts of it"
-        roots = main = [[_joined(stages, "0", [root for of_stage in main for root in of_stage], note)]]
+        roots = [[_joined(stages, "0", [root for of_stage in main for root in of_stage], note)]]
+        main = roots
     added = list(_added(stages, stages.all[0]))
     models = [*roots[0], *added]
     if name == ALL and roots[0]:
@@ -77,7 +80,10 @@ def choose_model(stages: Stages, name: str | None, submodule: str | None) -> Mod
     if not models:
         raise ConfigError("this step holds no model: no module with parameters, and no dictionary of tensors")
     if len(found) != 1:
-        problem = f"--model {name} fits {len(found)} models" if name is not None else "this step has several models"
+        if name is not None:
+            problem = f"--model {name} fits {len(found)} models"
+        else:
+            problem = "this step has several models"
         every = f", or {ALL}" if len(roots[0]) > 1 else ""
         raise ConfigError(f"{problem}; give --model with one of: {first_few(models)}{every}")
     model = found[0]
@@ -105,14 +111,17 @@ def _roots(stages: Stages, stage: Stage) -> list[Model]:
 
 
 def _root(stages: Stages, stage: Stage, number: str, index: int) -> Model:
-    root, naming = stage.meta["roots"][index], msgspec.convert(stage.meta["state_dicts"][index], ModelNames)
-    wrapped, transient = set(naming.wrapped), set(naming.transient or ())
+    root = stage.meta["roots"][index]
+    naming = msgspec.convert(stage.meta["state_dicts"][index], ModelNames)
+    wrapped = set(naming.wrapped)
+    transient = set(naming.transient or ())
     tensors: dict[str, WholeTensor] = {}
     parameters: dict[StageItem, str] = {}
     for is_parameter, pairs in ((True, root["parameters"]), (False, root["buffers"])):
         for path, item in pairs:
             if path not in transient:
-                name, held = _unwrapped(path, wrapped), StageItem(stage, item)
+                name = _unwrapped(path, wrapped)
+                held = StageItem(stage, item)
                 # Replicas keep running statistics of their own. DDP takes those of its first rank, too.
                 tensors[name] = stages.whole((held,), name, is_compared=is_parameter, shape=naming.shapes.get(path))
                 if is_parameter:
@@ -215,7 +224,8 @@ def optimizer_of(stages: Stages, model: Model) -> tuple[dict[str, object] | None
         return model.optimizers[0], ["the optimizer has the keys that the program's own state_dict gave it"]
     state: dict[str, object] = {}
     groups: dict[Hashable, _ParamGroup] = {}
-    notes, unnamed = [], []
+    notes = []
+    unnamed = []
     for stage in stages.all if model.parameters else ():
         for index, optimizer in enumerate(stage.meta["optimizers"]):
             what = f"optimizer {index} ({optimizer['class']})"
@@ -223,7 +233,8 @@ def optimizer_of(stages: Stages, model: Model) -> tuple[dict[str, object] | None
             if not any(StageItem(stage, item) in model.parameters for item in items):
                 unnamed += [what] if items - stage.in_models else []
                 continue
-            names, earlier = _names(stages, stage, index, what, model), set(state)
+            names = _names(stages, stage, index, what, model)
+            earlier = set(state)
             for number, position, encoded in (*optimizer["state"], *stage.meta["changing"][index]):
                 name = names[number][position]
                 if name in earlier and len(stages.all) == 1:
@@ -250,7 +261,8 @@ def optimizer_of(stages: Stages, model: Model) -> tuple[dict[str, object] | None
 
 def _names(stages: Stages, stage: Stage, index: int, what: str, model: Model) -> list[list[str]]:
     """Return the names of an optimizer's parameters, group by group. Raises ConfigError if it is not whole."""
-    optimizer, first = stage.meta["optimizers"][index], _layout(stage.meta, index)
+    optimizer = stage.meta["optimizers"][index]
+    first = _layout(stage.meta, index)
     differs = any(_layout(stages.stored.header(rank).meta, index) != first for rank in stage.ranks)
     if optimizer["class"] == "ZeroRedundancyOptimizer" or differs:
         raise ConfigError(f"each rank holds another part of {what}, as with ZeRO, which lmres cannot join; {_WAY_OUT}")
@@ -272,6 +284,9 @@ def _layout(meta: StoredMeta, index: int) -> object:
 
 def _merge(groups: dict[Hashable, _ParamGroup], key: Hashable, group: _ParamGroup) -> None:
     known = groups.setdefault(key, group)
-    new = [at for at, name in enumerate(group["params"]) if name not in known["params"]] if known is not group else []
+    if known is not group:
+        new = [at for at, name in enumerate(group["params"]) if name not in known["params"]]
+    else:
+        new = []
     for entry in filter(group.__contains__, _BY_PARAMETER):
         known[entry] = [*known.get(entry, ()), *(group[entry][at] for at in new)]

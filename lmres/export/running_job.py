@@ -62,14 +62,18 @@ class RunningJob:
 
     @contextmanager
     def source(self, step: KeptStep) -> Iterator[StepSource]:
-        vaults, in_files = self._vaults, self._in_files.get(step.key)
+        vaults = self._vaults
+        in_files = self._in_files.get(step.key)
         with ExitStack() as stack:
             if self._files is not None and in_files is not None:
                 self.close()
                 hold = stack.enter_context(vaults.hold(step.key.step, in_memory=False))
                 source: StepSource = stack.enter_context(self._files.source(in_files))
             else:
-                hold = self._hold if self._hold and self._hold.key == step.key else self._hold_in_memory(step.key.step)
+                if self._hold and self._hold.key == step.key:
+                    hold = self._hold
+                else:
+                    hold = self._hold_in_memory(step.key.step)
                 stack.callback(self._release, step.key.step)
                 source = stack.enter_context(
                     VaultSource(vaults.peers, vaults.name, step.key, secret=vaults.secret, likely=vaults.home_of)

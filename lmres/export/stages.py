@@ -97,7 +97,10 @@ class Stages:
         """``name``: for messages. ``shape``: if the tensor repeats what is stored."""
         entry = self.stored.header(held[0].stage.ranks[0]).entries[held[0].item]
         size = entry.whole_shape if shape is None else tuple(shape)
-        shard = entry.shape if size == entry.whole_shape and all(entry.shape) else size
+        if size == entry.whole_shape and all(entry.shape):
+            shard = entry.shape
+        else:
+            shard = size
         made = WholeTensor(
             name=name, dtype=entry.dtype, shape=size, shard=shard, held=held, is_compared=is_compared, reader=self._read
         )
@@ -105,7 +108,8 @@ class Stages:
 
     def same(self, wholes: Sequence[WholeTensor]) -> WholeTensor:
         """Return one tensor for several that have the same name."""
-        held, first = tuple(dict.fromkeys(each for whole in wholes for each in whole.held)), wholes[0]
+        held = tuple(dict.fromkeys(each for whole in wholes for each in whole.held))
+        first = wholes[0]
         return self.whole(held, first.name, is_compared=first.is_compared, shape=first.shape)
 
     def decode(self, stage: Stage, encoded: object, name: str, *, is_compared: bool = True) -> Any:

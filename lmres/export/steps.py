@@ -62,7 +62,10 @@ class KeptStep:
             return ""
         if self.damaged:
             return str(self.damaged[0])
-        lack = f"the state of rank {first_few(self.missing)} is missing" if self.ranks else "no rank has written it"
+        if self.ranks:
+            lack = f"the state of rank {first_few(self.missing)} is missing"
+        else:
+            lack = "no rank has written it"
         return f"{lack} in {self.folder}" if self.folder else lack
 
 
@@ -102,7 +105,10 @@ def select(steps: Sequence[KeptStep], *, where: str, run_id: str | None, number:
     found = in_order(steps)
     if run_id is not None:
         runs = sorted({step.run_id for step in found})
-        wanted = [run_id] if run_id in runs else [run for run in runs if _job_of(run) == run_id]
+        if run_id in runs:
+            wanted = [run_id]
+        else:
+            wanted = [run for run in runs if _job_of(run) == run_id]
         if not wanted:
             raise ConfigError(f"{where} has no run {run_id!r}; its runs: {first_few(map(repr, runs))}")
         found = [step for step in found if step.run_id in wanted]
@@ -196,7 +202,8 @@ def verify(checkpoints: Checkpoints, step: KeptStep) -> list[Damage]:
 
 
 def _damage(source: StepSource, copy: Copy, part: str, name: str) -> Damage | None:
-    wanted, state = copy.part(part), xxhash.xxh3_128()
+    wanted = copy.part(part)
+    state = xxhash.xxh3_128()
     buffer = memoryview(bytearray(min(wanted.length, _READ_BYTES)))
     try:
         for offset in range(0, wanted.length, _READ_BYTES):

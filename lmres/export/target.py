@@ -29,7 +29,9 @@ class ExportTarget:
         if path.suffix in _OF_TORCH_SAVE and not path.is_dir():
             raise ConfigError(f"--to {path}: an export is no file for torch.load; {advice}")
         is_file = path.suffix == _SUFFIX and not path.is_dir()
-        self.path, self.is_dcp, self.overwrite = path, form == "dcp", overwrite
+        self.path = path
+        self.is_dcp = form == "dcp"
+        self.overwrite = overwrite
         if is_file and self.is_dcp:
             raise ConfigError(f"--to {path}: the format dcp is a folder; give a name that does not end in {_SUFFIX}")
         self.folder = path.parent if is_file else path
@@ -70,7 +72,9 @@ class ExportTarget:
         """Return the files of an earlier checkpoint in this format that must not be mixed with the new ones."""
         if self.is_dcp:
             return [self.folder / _DCP_INDEX, *self.folder.glob(_DCP_DATA)]
-        return [self.folder / f"{WEIGHTS}.index.json"] if self.path == self.folder else []
+        if self.path == self.folder:
+            return [self.folder / f"{WEIGHTS}.index.json"]
+        return []
 
     def _move(self, staging: Path) -> None:
         if not self.folder.exists():

@@ -68,7 +68,8 @@ def replayed(trace: Sequence[TracedFault], *, hosts: int, days: float, random: R
         begin = random.uniform(0, DAYS)
         place = dict(zip(names, random.sample(range(first, first + SERVERS), len(names)), strict=True))
         for outage in trace:
-            at, node = (outage.start_days - begin) % DAYS, place[outage.node]
+            at = (outage.start_days - begin) % DAYS
+            node = place[outage.node]
             while at < days and node < hosts:
                 away_s = (outage.end_days - outage.start_days) * DAY_S
                 found.append(Fault(at_s=at * DAY_S, node=node, kind="node_lost", repair_s=away_s))

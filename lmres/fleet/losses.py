@@ -59,7 +59,9 @@ def restarting(stops: Sequence[Interruption], times: Times, *, end_s: float) -> 
     lost = dict.fromkeys(SOURCES, 0.0)
     recovery: list[tuple[str, float, float]] = []  # source, begin and end of each phase
     cycle_s = times.interval_s + times.capture_s
-    trained_s = resumes_s = filled_s = 0.0
+    trained_s = 0.0
+    resumes_s = 0.0
+    filled_s = 0.0
     waiting = "no standby"
     for stop in stops:
         at_s = stop.at_s
@@ -80,7 +82,8 @@ def restarting(stops: Sequence[Interruption], times: Times, *, end_s: float) -> 
         lost["repeated steps"] += undone_s
         seen_s = at_s + times.detect_s.get(stop.kind, 0.0)
         if stop.filled_s > filled_s:
-            filled_s, waiting = stop.filled_s, "run lost" if stop.kind == "run_lost" else "no standby"
+            filled_s = stop.filled_s
+            waiting = "run lost" if stop.kind == "run_lost" else "no standby"
         ready_s = max(filled_s, seen_s)
         resumes_s = ready_s + times.restart_s
         recovery = [("detection", at_s, seen_s), (waiting, seen_s, ready_s), ("restarts", ready_s, resumes_s)]

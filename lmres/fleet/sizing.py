@@ -110,7 +110,8 @@ def _steps(interval_s: float, step_s: float) -> int:
 
 def advise(run: PlannedRun, draw: Callable[[int], Sequence[Sequence[Fault]]], standbys: Sequence[int] = ()) -> Advice:
     """Play the run with several numbers of standbys. ``draw`` returns the faults of so many hosts in each run."""
-    end_s, first = run.days * DAY_S, draw(run.nodes)
+    end_s = run.days * DAY_S
+    first = draw(run.nodes)
     times, steps = _times(run, first)
     away_s = math.fsum(min(fault.repair_s, end_s) for faults in first for fault in faults if fault.kind in OF_HOSTS)
     away = away_s / end_s / len(first)
@@ -120,7 +121,8 @@ def advise(run: PlannedRun, draw: Callable[[int], Sequence[Sequence[Fault]]], st
     rows = {number: play(run, runs, times, standbys=number) for number in numbers}
     if not standbys:  # look closer around the best
         best = numbers.index(max(rows, key=lambda number: rows[number].work))
-        low, high = numbers[max(0, best - 1)], numbers[min(best + 1, len(numbers) - 1)]
+        low = numbers[max(0, best - 1)]
+        high = numbers[min(best + 1, len(numbers) - 1)]
         for number in range(low, high, max(1, (high - low) // 6)):
             rows[number] = play(run, runs, times, standbys=number)
     best_row = max(rows.values(), key=lambda row: (row.work, -row.standbys))
@@ -139,7 +141,9 @@ def advise(run: PlannedRun, draw: Callable[[int], Sequence[Sequence[Fault]]], st
 
 def _times(run: PlannedRun, runs: Sequence[Sequence[Fault]]) -> tuple[Times, int | None]:
     """Return the times of the run with the best intervals, and ``capture_steps``."""
-    end_s, step_s, checkpoint = run.days * DAY_S, run.step_s, run.policy.checkpoint
+    end_s = run.days * DAY_S
+    step_s = run.step_s
+    checkpoint = run.policy.checkpoint
     undoing = sum(fault.kind not in ("node_unhealthy", "run_lost") for faults in runs for fault in faults)
     between_s = end_s * len(runs) / max(1, undoing)
     # As ``interval_steps: auto`` chooses in the middle of the run, halfway between two faults.
@@ -149,7 +153,8 @@ def _times(run: PlannedRun, runs: Sequence[Sequence[Fault]]) -> tuple[Times, int
         run_s=end_s / 2,
         failures=int(end_s / 2 / between_s),
     )
-    pace, quiet_steps = CapturePace(rules), math.ceil(min(between_s, end_s) / 2 / RECENT / step_s)
+    pace = CapturePace(rules)
+    quiet_steps = math.ceil(min(between_s, end_s) / 2 / RECENT / step_s)
     waits_s = CAPTURE_S + max(0.0, COPY_S_PER_GIB * run.state_gib - step_s) + REPLAY_STEPS * step_s
     lag_s = TRANSFER_S_PER_GIB * run.state_gib
     span = CostSpan(steps=quiet_steps, wall_s=quiet_steps * step_s + waits_s, capture_s=waits_s, safe_after_s=lag_s)
@@ -176,7 +181,8 @@ def _times(run: PlannedRun, runs: Sequence[Sequence[Fault]]) -> tuple[Times, int
 
 def _plain_job(run: PlannedRun, runs: Sequence[Sequence[Fault]], standbys: int) -> PlainJob:
     """Play the same faults, with the same spare hosts, for a job without ``lmres``. It notices a fault as soon."""
-    end_s, write_s = run.days * DAY_S, WRITE_S_PER_GIB * run.state_gib
+    end_s = run.days * DAY_S
+    write_s = WRITE_S_PER_GIB * run.state_gib
     stops = [interruptions(faults, nodes=run.nodes, standbys=standbys, policy=run.policy.recovery) for faults in runs]
     between_s = end_s * len(runs) / max(1, sum(map(len, stops)))
     interval_s = max(run.step_s, min(end_s, young_s(write_s, between_s)))
@@ -193,7 +199,8 @@ def _plain_job(run: PlannedRun, runs: Sequence[Sequence[Fault]], standbys: int) 
 
 def play(run: PlannedRun, runs: Sequence[Sequence[Fault]], times: Times, *, standbys: int) -> Played:
     """Play the run once for each list of faults. If quorum mode can be used, the better mode counts."""
-    end_s, recovery = run.days * DAY_S, run.policy.recovery
+    end_s = run.days * DAY_S
+    recovery = run.policy.recovery
     stops = [interruptions(faults, nodes=run.nodes, standbys=standbys, policy=recovery) for faults in runs]
     modes: dict[Mode, list[dict[str, float]]] = {"restart": [restarting(s, times, end_s=end_s) for s in stops]}
     if run.replicas > 1:
@@ -215,7 +222,8 @@ def play(run: PlannedRun, runs: Sequence[Sequence[Fault]], times: Times, *, stan
 
 def _ends(stops: Sequence[Interruption], end_s: float) -> int:
     """Return how often the run ends. While it waits to be started again, it can not end once more."""
-    found, back_s = 0, 0.0
+    found = 0
+    back_s = 0.0
     for stop in stops:
         if stop.ends and back_s <= stop.at_s < end_s:
             found += 1

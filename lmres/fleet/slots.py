@@ -27,7 +27,9 @@ from lmres.store.api import StoreEntry
 JOIN_TIMEOUT_S = 600.0
 """The default of ``join_timeout``."""
 _NOW_MS = 10**12
-_VICTIM, _OTHER, _STANDBY = "victim", "other", "standby"
+_VICTIM = "victim"
+_OTHER = "other"
+_STANDBY = "standby"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -53,7 +55,8 @@ def reaction(
     records = [*_records(names, strikes_s), _fault(kind)]
     view = View(keys=Keys(run="simulated"))
     for number, record in enumerate(records, 1):
-        key, value = view.keys.of_record(record), encode(record)
+        key = view.keys.of_record(record)
+        value = encode(record)
         view.apply([StoreEntry(key=key, value=value, create_revision=number, mod_revision=number)], number)
     decision = decide(view, policy, ClockFacts(wait_over=wait_over))
     if isinstance(decision, Wait):
@@ -144,7 +147,8 @@ class _Hosts:
     found: list[Interruption] = field(default_factory=list)
 
     def fails(self, fault: Fault) -> None:
-        node, until_s = fault.node, fault.at_s + fault.repair_s
+        node = fault.node
+        until_s = fault.at_s + fault.repair_s
         if fault.kind == "run_lost":
             self.found.append(Interruption(fault.at_s, fault.kind, until_s, ends=True))
         elif node in self.back_s or node in self.spare:  # no worker runs there
@@ -154,7 +158,8 @@ class _Hosts:
             self._active_fails(fault)
 
     def _active_fails(self, fault: Fault) -> None:
-        node, at_s = fault.node, fault.at_s
+        node = fault.node
+        at_s = fault.at_s
         oldest = int(self.policy.strikes_window_s) + 1  # no older strike counts, so all of them are one question
         ages = tuple(min(oldest, int(at_s - s)) for s in self.strikes_s.get(node, ()))
         answer = reaction(self.policy, fault.kind, has_standby=bool(self.spare), strikes_s=ages)

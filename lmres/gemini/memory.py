@@ -67,7 +67,8 @@ def copy_bytes(source: memoryview, target: memoryview) -> None:
     """Copy between two writable views of one length, without the interpreter lock."""
     assert len(source) == len(target)
     if len(source):
-        first, second = ctypes.c_char.from_buffer(source), ctypes.c_char.from_buffer(target)
+        first = ctypes.c_char.from_buffer(source)
+        second = ctypes.c_char.from_buffer(target)
         ctypes.memmove(ctypes.addressof(second), ctypes.addressof(first), len(source))
 
 

@@ -17,7 +17,8 @@ from lmres.gemini.files.damage import REMEDIES
 from lmres.gemini.files.place import Place
 from lmres.gemini.protocol.inventory import FIRST_RANKS, Copy, Key, StatePart
 
-_LEAST_BUFFER, _MOST_BUFFER = 1 << 20, 64 << 20
+_LEAST_BUFFER = 1 << 20
+_MOST_BUFFER = 64 << 20
 
 
 class StepSource(Protocol):
@@ -117,7 +118,8 @@ class CheckedReader:
 
     def read(self, rank: int, part: str, offset: int, into: memoryview) -> None:
         """See ``StepSource.read``."""
-        wanted, end = self.source.copy(rank).part(part), offset + len(into)
+        wanted = self.source.copy(rank).part(part)
+        end = offset + len(into)
         if not 0 <= offset <= end <= wanted.length:
             raise StateError(f"the {part} part of rank {rank} has {wanted.length} bytes, not those up to {end}")
         if not len(into):
@@ -153,7 +155,8 @@ class CheckedReader:
         """Read the part again, and return whether the ranges that were read out of order are ranges of it."""
         if not touched.earlier:
             return True
-        whole, waiting = xxhash.xxh3_128(), sorted(set(touched.earlier), reverse=True)
+        whole = xxhash.xxh3_128()
+        waiting = sorted(set(touched.earlier), reverse=True)
         begun: dict[tuple[int, int, int], xxhash.xxh3_128] = {}
         for at, piece in self._pieces(touched, 0, wanted.length):
             whole.update(piece)

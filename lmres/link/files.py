@@ -50,7 +50,9 @@ def _written(pid: int, number: str) -> str:
             os.close(info)
     except OSError:  # it was closed meanwhile
         return ""
-    return path if flags and not int(flags[0], 8) & os.O_APPEND else ""
+    if flags and not int(flags[0], 8) & os.O_APPEND:
+        return path
+    return ""
 
 
 def checksum(path: str) -> int:

@@ -122,7 +122,8 @@ class ImportOrder:
 
     def _search_patches(self) -> None:
         """If the program itself imports, note whether an installed module has one of the program's functions."""
-        caller, installed = sys._getframe(2), (*Places().known, "<")
+        caller = sys._getframe(2)
+        installed = (*Places().known, "<")
         while caller.f_back and str(caller.f_globals.get("__name__")).startswith(("importlib", "lmres.")):
             caller = caller.f_back
         if not caller.f_code.co_filename.startswith(installed):
@@ -142,7 +143,8 @@ class ImportOrder:
 
 def imported() -> list[str]:
     """Return the installed modules, and the program's own as ``!NAME``."""
-    places, names = Places(), []
+    places = Places()
+    names = []
     for name, module in list(sys.modules.items()):
         spec = getattr(module, "__dict__", {}).get("__spec__")  # getattr(module, ...) could make a lazy module import
         if spec is None or spec.name != name or name.partition(".")[0] in ("lmres", "__main__", "sitecustomize"):

@@ -82,7 +82,9 @@ class RunAddress:
     def store_host(self) -> str | None:
         """The one host of the store, None for etcd."""
         store = self.store
-        return store.endpoints[0][0] if store.type == "tcp" else None
+        if store.type == "tcp":
+            return store.endpoints[0][0]
+        return None
 
 
 class Observer:
@@ -114,7 +116,10 @@ class Observer:
                 (entries,) = self._transact(Txn(success=(Range(prefix=f"{ROOT}/"),))).reads
                 others = {entry.key[len(ROOT) + 1 :].partition("/")[0] for entry in entries}
             where = f"the store at {shown(self.run.endpoint)} (--rdzv-id)"
-            there = f"; runs there: {first_few(sorted(map(unquote, others)), 20)}" if others else ""
+            if others:
+                there = f"; runs there: {first_few(sorted(map(unquote, others)), 20)}"
+            else:
+                there = ""
             raise NoSuchRun(f"no run {shown(self.run.run_id)} in {where}{there}")
         empty = RunSnapshot(view=View(keys=self.keys), leases={}, store_host=self.run.store_host)
         return self._with_changes(empty, result)
@@ -132,7 +137,8 @@ class Observer:
 
     def _ranges(self, *, after: int) -> tuple[Range, ...]:
         """Return the reads of all that has changed after a revision. Of the reports they bring only one page."""
-        keys, first = self.keys, after and after + 1
+        keys = self.keys
+        first = after and after + 1
         whole = (Range(prefix=prefix, min_mod_revision=first) for prefix in (keys.ctl, keys.reg, keys.leases))
         return (*whole, Range(prefix=keys.reports, min_mod_revision=after + 1, limit=PAGE))
 
@@ -242,11 +248,13 @@ def watch_heartbeats(
     read: Callable[[], dict[str, LeaseEntry]], nodes: Collection[str], interval_s: float
 ) -> dict[str, LeaseAge]:
     """Measure the age of each node's heartbeat by watching the leases, until every node has sent one."""
-    heartbeats, now_s = Heartbeats(), time.monotonic()
+    heartbeats = Heartbeats()
+    now_s = time.monotonic()
     heartbeats.observe(read(), now_s)
     end_s = now_s + min(MAX_WATCH_S, max(MIN_WATCH_S, INTERVALS * interval_s))
     while not all(age.moved for age in heartbeats.ages(nodes, now_s).values()) and now_s < end_s:
         time.sleep(min(0.5, max(0.02, interval_s / 5)))
-        leases, now_s = read(), time.monotonic()
+        leases = read()
+        now_s = time.monotonic()
         heartbeats.observe(leases, now_s, time.time())
     return heartbeats.ages(nodes, now_s)

@@ -115,7 +115,10 @@ def choose_run(events: Sequence[AgentEvent], run_id: str | None) -> tuple[str, l
     if run_id is None:
         run_id = events[-1].run_id if events else ""
     elif run_id not in ids:
-        hint = nearest_name(run_id, ids) if ids else "they contain no fault and no plan"
+        if ids:
+            hint = nearest_name(run_id, ids)
+        else:
+            hint = "they contain no fault and no plan"
         raise ConfigError(f"--rdzv-id: no run {shown(run_id)} in these events; {hint}")
     chosen = [e for e in events if e.run_id == run_id]
     if chosen and chosen[-1].run_token:
@@ -140,7 +143,8 @@ def incidents_of_events(events: Sequence[AgentEvent]) -> list[Incident]:
 def _incidents_of_own_run(events: Sequence[AgentEvent]) -> list[Incident]:
     """Return the incidents of a replica of release 0.3.0. Its plans began anew when all its agents had left."""
     found: list[Incident] = []
-    starts, begin = set[str](), 0
+    starts = set[str]()
+    begin = 0
     for at, e in enumerate(events):
         if e.plan is not None and e.plan.action == "start" and e.plan.plan_id not in starts:
             starts.add(e.plan.plan_id)
@@ -165,7 +169,8 @@ def _incidents(events: Sequence[AgentEvent]) -> list[Incident]:
     found = []
     for generation, (plan, event) in sorted(plans.items()):
         if plan.action != "start":
-            ended, part = [(part.replica, part.from_generation) for part in event.parts], event.parts[0]
+            ended = [(part.replica, part.from_generation) for part in event.parts]
+            part = event.parts[0]
             faults = [e for e in events if e.fault is not None and (e.replica, e.generation) in ended]
             replica, slots = (part.replica, part.slots) if len(ended) == 1 else (None, ())
             pending = _from_faults(faults, generation, plan.reason, output.get(ended[0], ()), replica)
@@ -181,7 +186,8 @@ def _incidents(events: Sequence[AgentEvent]) -> list[Incident]:
     # Without plans, the events of a replica's lost node are missing.
     for replica, generation in (newest or {e.replica: e.generation for e in events if e.replica is not None}).items():
         faults = [e for e in events if e.fault is not None and (e.replica, e.generation) == (replica, generation)]
-        number, reason = max(plans, default=generation) + 1, "these events contain no plan for this failure"
+        number = max(plans, default=generation) + 1
+        reason = "these events contain no plan for this failure"
         pending = _from_faults(faults, number, reason, output.get((replica, generation), ()), replica)
         is_lost = replica is not None and any(o.failure_class == "node_lost" for o in pending.evidence)  # others go on
         if faults and (is_lost or not is_over):

@@ -50,7 +50,9 @@ class AgentMetrics:
     def __init__(self, *, run_id: str, node_id: str, port: int, address: str, ports: Ports) -> None:
         """``port``: for Prometheus, 0 for none. ``address``: this host's own. ``ports``: those that the site opens."""
         self._labels = dict(zip(COMMON_LABELS, (run_id, node_id), strict=True))
-        self._port, self._address, self._ports = port, address, ports
+        self._port = port
+        self._address = address
+        self._ports = ports
         self._figures = Figures()
         self._lock = threading.Lock()  # never held while anything is sent
         self._queue: queue.Queue[Callable[[], None] | None] = queue.Queue(MAX_QUEUED)
@@ -144,7 +146,8 @@ class AgentMetrics:
         """Return the metrics as the library of Prometheus wants them."""
         from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 
-        values, common = self.values(), tuple(self._labels.values())
+        values = self.values()
+        common = tuple(self._labels.values())
         for metric in METRICS:
             family = CounterMetricFamily if metric.kind == "counter" else GaugeMetricFamily
             found = family(metric.name, metric.help, labels=(*COMMON_LABELS, *metric.labels))
@@ -198,7 +201,12 @@ def listen_for_prometheus(address: str, port: int, ports: Ports) -> socket.socke
     loopback address stays there.
     """
     first, last = ports if ports != ANY else (port + 1, min(65535, port + MORE_PORTS))
-    place = address if is_loopback(address) else "::" if ":" in address else ""
+    if is_loopback(address):
+        place = address
+    elif ":" in address:
+        place = "::"
+    else:
+        place = ""
     for each in (port, *range(first, last + 1)):
         try:
             return listen_on(place, (each, each))

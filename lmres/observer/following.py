@@ -70,13 +70,16 @@ class LiveRun:
 
     def _read(self, *, all_records: bool) -> LiveView:
         """Read the changes, or all records, and update the incidents. Raises NoSuchRun."""
-        before, observer = self._snapshot, self._observer
+        before = self._snapshot
+        observer = self._observer
         self._snapshot = None  # after an error all is read again
         self._snapshot = snapshot = observer.read() if before is None or all_records else observer.read_changes(before)
         incidents = tuple(incidents_of_run(snapshot.view))
         if incidents != self.incidents:
-            self.incidents, self._version = incidents, self._version + 1
-        self._answered_s, self._gone_s = time.monotonic(), None
+            self.incidents = incidents
+            self._version = self._version + 1
+        self._answered_s = time.monotonic()
+        self._gone_s = None
         self._heartbeats.observe(snapshot.leases, self._answered_s)
         ages = self._heartbeats.ages([m.node_id for m in snapshot.view.live_members()], self._answered_s)
         status = status_of(snapshot, ages)

@@ -122,13 +122,25 @@ def _is_sane(number: float | None) -> bool:
 
 def _interruption(incident: Incident, time: float, next_time: float | None, now: float) -> ChartedIncident:
     """``next_time``: that of the next incident of the same workers."""
-    has_stopped, lost = incident.action == "stop", incident.steps_lost
+    has_stopped = incident.action == "stop"
+    lost = incident.steps_lost
     is_open = incident.total_s is None and next_time is None and not has_stopped
-    end = (incident.time or time) if has_stopped else now if next_time is None else next_time
+    if has_stopped:
+        end = incident.time or time
+    elif next_time is None:
+        end = now
+    else:
+        end = next_time
     total_s = round(min(max(0.0, end - time if incident.total_s is None else incident.total_s), MAX_NUMBER), 3)
-    long = f"{total_s / 60:.0f} min" if total_s < 7200 else f"{total_s / 3600:.1f} h"
+    if total_s < 7200:
+        long = f"{total_s / 60:.0f} min"
+    else:
+        long = f"{total_s / 3600:.1f} h"
     duration = f"{total_s:.1f} s" if total_s < 120 else long
-    cost = duration if incident.replica is None else f"replica out for {duration}"
+    if incident.replica is None:
+        cost = duration
+    else:
+        cost = f"replica out for {duration}"
     if has_stopped:
         cost = "the run was stopped"
     elif incident.total_s is None:
@@ -153,8 +165,14 @@ def _corners(view: View, incident: Incident, found: ChartedIncident) -> list[Poi
     if plan is None or plan.time is None or plan.parts or plan.action == "stop":
         return []
     made = steps_made([p for p in view.plans_after(0) if p.generation <= plan.generation])
-    resumed = plan.recovery_step if found.steps_lost is None else max(0, made - found.steps_lost)
-    before = [(found.time, plan.steps_made), (plan.time, plan.steps_made)] if plan.steps_made else []
+    if found.steps_lost is None:
+        resumed = plan.recovery_step
+    else:
+        resumed = max(0, made - found.steps_lost)
+    if plan.steps_made:
+        before = [(found.time, plan.steps_made), (plan.time, plan.steps_made)]
+    else:
+        before = []
     end = max(plan.time, found.time + found.total_s)
     return [*before, (plan.time, resumed), (end, resumed)]
 
@@ -175,7 +193,8 @@ def losses_of(snapshot: RunSnapshot) -> LossHistory | None:
         return None
     marks = sorted({mark for mark in _marks(snapshot.view) if points[0].step <= mark.last < MAX_NUMBER})
     steps = [*(p.step for p in (*points, *abandoned)), *(mark.last for mark in marks)]
-    low, usual = min(losses), max(losses[0], statistics.median_low(losses))
+    low = min(losses)
+    usual = max(losses[0], statistics.median_low(losses))
     return LossHistory(
         points=tuple(points),
         abandoned=tuple(abandoned),
@@ -192,7 +211,8 @@ def _marks(view: View) -> Iterator[LossMark]:
             yield LossMark(trouble.step, trouble.step, "reported")
     for plan in view.plans_after(0):
         yield from (LossMark(first, last, "left_out") for first, last in plan.skipped)
-        trouble, first = plan.cause.trouble if plan.cause is not None else None, plan.recovery_step + 1
+        trouble = plan.cause.trouble if plan.cause is not None else None
+        first = plan.recovery_step + 1
         if trouble and plan.action == "stop":
             yield LossMark(trouble.step, trouble.step, "stopped")
         elif plan.rollback or (trouble and first <= trouble.step):

@@ -180,12 +180,16 @@ class Incident:
             return "stop"
         if self.newcomers:
             return "growth"
-        return "rehearsal" if self.rehearsal else "rollback" if self.rollback else self.failure_class
+        if self.rehearsal:
+            return "rehearsal"
+        return "rollback" if self.rollback else self.failure_class
 
     @property
     def name(self) -> str:
         """The id for people: ``REPLICA.ID`` in ``mode: quorum``."""
-        return str(self.id) if self.replica is None else f"{self.replica}.{self.id}"
+        if self.replica is None:
+            return str(self.id)
+        return f"{self.replica}.{self.id}"
 
     @property
     def starts_workers(self) -> bool:
@@ -239,16 +243,26 @@ def with_plan(
     ``has_failed``: the plan's generation has ended without a step.
     """
     active = [n for n in plan.active if n.slot in slots or not slots]
-    worst, parts = lowest(phases), combined(node.start_parts or {} for node in phases)
+    worst = lowest(phases)
+    parts = combined(node.start_parts or {} for node in phases)
     part = max(parts, key=parts.__getitem__, default=None)
     result: Result | None = None
     if worst is not None:  # agents of older versions report neither level nor reason, and call each restart a recovery
-        result = "recovered" if worst.level in RESTORED or not (worst.level or worst.reason) else "restarted"
+        if worst.level in RESTORED or not (worst.level or worst.reason):
+            result = "recovered"
+        else:
+            result = "restarted"
     elif has_failed and all(n.node_id for n in active):
         result = "failed"
     verified = (p.verified if p.verified in VERIFIED else "none" for p in phases)
-    holders = {n.slot: n.node_id for n in before.active} if before is not None else {}
-    earlier = {q.node_id for q in before.quarantined} if before is not None else set()
+    if before is not None:
+        holders = {n.slot: n.node_id for n in before.active}
+    else:
+        holders = {}
+    if before is not None:
+        earlier = {q.node_id for q in before.quarantined}
+    else:
+        earlier = set()
     return replace(
         pending,
         action=plan.action,
@@ -308,12 +322,14 @@ def incidents_of_run(view: View) -> list[Incident]:
 def _planned(view: View, plan: Plan) -> Incident:
     parts = plan.parts or (plan,)
     part = next((each for each in parts if each.cause == plan.cause), parts[0])
-    own, replica = group_view(view, part.group), part.group if len(parts) == 1 else None
+    own = group_view(view, part.group)
+    replica = part.group if len(parts) == 1 else None
     phases = tuple(msgspec.convert(r, NodePhases, from_attributes=True) for r in recoveries(view, plan.generation))
     until = view.revision_of(Plan, plan.generation)
     pending = _from_records(own, part.from_generation, plan.cause, until, plan.generation, plan.reason, replica)
     slots = range(part.first_slot, part.first_slot + len(part.active)) if replica is not None else ()
-    before, has_failed = view.get(Plan, plan.from_generation), has_made_no_step(own, plan.generation)
+    before = view.get(Plan, plan.from_generation)
+    has_failed = has_made_no_step(own, plan.generation)
     incident = with_plan(pending, plan, before, phases, slots, has_failed=has_failed)
     return replace(incident, run_s=min(part.run_ms, MAX_MS) / 1000, time=plan.time)
 
@@ -325,8 +341,10 @@ def removed_incidents(view: View) -> int:
 
 def _pending(view: View, own: View) -> Incident | None:
     """Return the incident of a group that has no plan yet, or None. A lost replica may never get one."""
-    decisions, generation = next_decisions(view), own.generation
-    decision, is_lost = decisions.get(own.group), own.group is not None and replica_state(view, own) == "lost"
+    decisions = next_decisions(view)
+    generation = own.generation
+    decision = decisions.get(own.group)
+    is_lost = own.group is not None and replica_state(view, own) == "lost"
     needs_plan = any(e.reaction != "report" for e in own.evidence(generation))
     is_open = isinstance(decision, Wait) and (decision.for_standby or needs_plan)
     if not is_lost and (not generation or view.is_over or not (is_open or isinstance(decision, Commit))):
@@ -353,7 +371,10 @@ def _from_records(
         found.append((revision, msgspec.convert(fields, Observation)))
 
     for stored, e in evidence:
-        at_s = min(e.at_ms - start_ms, MAX_MS) / 1000 if boot and e.boot_id == boot else None
+        if boot and e.boot_id == boot:
+            at_s = min(e.at_ms - start_ms, MAX_MS) / 1000
+        else:
+            at_s = None
         add(stored.created, e.cause, e.reporter, e.weight, first=e.cause == cause, at_s=at_s)
     for node in plan.active if (plan := view.get(Plan, generation)) is not None else ():
         gone = view.get(Gone, node.node_id)

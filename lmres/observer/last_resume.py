@@ -57,7 +57,10 @@ def last_resume(view: View) -> LastResume:
             )
         following = next(iter(view.plans_after(plan.generation)), None)
         if plan.recovery_step and following is not None and has_made_no_step(view, plan.generation):
-            reason = following.cause.headline() if following.cause is not None else following.reason
+            if following.cause is not None:
+                reason = following.cause.headline()
+            else:
+                reason = following.reason
             return LastResume(level="failed", generation=plan.generation, reason=reason, unsought=unsought)
     return LastResume(unsought=unsought)
 

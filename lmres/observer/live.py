@@ -35,7 +35,8 @@ class Heartbeats:
         ``clock_s``: this host's time since 1970, to compare the clocks of the hosts with it.
         """
         if self._since_s is None or now_s - self._read_s > MAX_GAP_S:
-            self._since_s, self._moved_s = now_s, {}
+            self._since_s = now_s
+            self._moved_s = {}
         else:
             for node_id, entry in leases.items():
                 if self._revisions.get(node_id) != entry.revision:

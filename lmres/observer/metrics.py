@@ -41,7 +41,9 @@ class Metric:
 
     @property
     def kind(self) -> Literal["counter", "gauge"]:
-        return "counter" if self.name.endswith("_total") else "gauge"
+        if self.name.endswith("_total"):
+            return "counter"
+        return "gauge"
 
 
 COMMON_LABELS = ("run_id", "node_id")
@@ -153,7 +155,9 @@ class StepTracker:
     def resume(self, generation: int, step: int) -> None:
         """Note the first step that a worker has completed in a generation."""
         if generation > self._generation:
-            self._generation, self._step, self._at_ms = generation, step - 1, None
+            self._generation = generation
+            self._step = step - 1
+            self._at_ms = None
 
     def look(self, generation: int, step: int | None, now_ms: int) -> Trained:
         """Return what was trained since the last look. Time without a completed step is not counted yet, because it is
@@ -161,8 +165,11 @@ class StepTracker:
         if generation != self._generation or step is None or step <= self._step:
             return Trained()
         span_s = (now_ms - self._at_ms) / 1000 if self._at_ms is not None else 0.0
-        steps, new = step - self._step, max(0, step - max(self.reached, self._step))
-        self.reached, self._step, self._at_ms = max(self.reached, step), step, now_ms
+        steps = step - self._step
+        new = max(0, step - max(self.reached, self._step))
+        self.reached = max(self.reached, step)
+        self._step = step
+        self._at_ms = now_ms
         new_s = span_s * new / steps
         return Trained(new_steps=new, repeated_steps=steps - new, new_s=new_s, repeated_s=span_s - new_s)
 
@@ -214,11 +221,14 @@ class Figures:
 
     def add_round(self, outcome: Outcome, inputs: Inputs, slot: int | None) -> None:
         """Take over what a round of this agent has shown. ``slot``: the one to report."""
-        now_ms, plan, lease = inputs.now_ms, outcome.plan, inputs.lease
+        now_ms = inputs.now_ms
+        plan = outcome.plan
+        lease = inputs.lease
         has_slot = outcome.standing == "active"
         if has_slot and self._had_slot and self._answered_ms is not None:
             self._count("lmres_active_seconds_total", by=(now_ms - self._answered_ms) / 1000)
-        self._answered_ms, self._had_slot = now_ms, has_slot
+        self._answered_ms = now_ms
+        self._had_slot = has_slot
         if plan is not None and plan.cause is not None:  # a standby has not seen the steps of the others
             self._steps.reached = max(self._steps.reached, plan.cause.step or 0, plan.steps_made)
         trained = self._steps.look(inputs.workers_generation, lease.step, now_ms)
@@ -232,7 +242,10 @@ class Figures:
         levels = [fact.level for fact in inputs.facts if isinstance(fact, Recovered) and fact.level]
         is_exposed = any(isinstance(fact, Unprotected) and fact.reason for fact in inputs.facts)
         points = lease.losses.points if lease.losses is not None and has_slot else ()
-        curve = lease.losses if points and points[-1].generation == inputs.workers_generation else None
+        if points and points[-1].generation == inputs.workers_generation:
+            curve = lease.losses
+        else:
+            curve = None
         self._gauges = {
             "lmres_recovery_level": _chosen(levels[-1], LEVELS) if levels else {},
             "lmres_role": _chosen(outcome.standing, ROLES),
@@ -281,7 +294,8 @@ def _plain(**values: float | None) -> Values:
 
 def _of_replica(plan: Plan, inputs: Inputs) -> Values:
     """Return the mode, and the metrics of this node's replica if it has one."""
-    mode, told = MODES[bool(plan.generations) or plan.group is not None], inputs.lease.participation or Participation()
+    mode = MODES[bool(plan.generations) or plan.group is not None]
+    told = inputs.lease.participation or Participation()
     has_stepped = any(isinstance(fact, Stepped) and fact.generation == plan.generation for fact in inputs.facts)
     batches, missed = told.counts(inputs.lease.step or 0)
     return {

@@ -19,7 +19,9 @@ def current_step(view: View, node_id: str, reported: int | None) -> int | None:
         return max(reported or 0, plan.recovery_step if plan is not None else 0) or reported
     if plan.group is not None:  # the plan of a replica does not know the step at which the others give it their state
         stepped = view.get(Stepped, plan.generation, node_id)
-        return max(reported or 0, stepped.step) if stepped is not None else None
+        if stepped is None:
+            return None
+        return max(reported or 0, stepped.step)
     if plan.from_generation == 0:
         return max(reported or 0, plan.recovery_step) or reported
     has_stepped = view.get(Recovered, plan.generation, node_id) is not None or 0 < plan.steps_made < (reported or 0)
@@ -40,7 +42,9 @@ def last_step(view: View) -> int | None:
     if (plan := last_orders(view)) is None or unwritten(view):
         return None
     aside = [part.set_aside[0] for part in plan.parts or (plan,) if part.set_aside and plan.cause is None]
-    return plan.recovery_step if plan.writers else max(aside, default=None)
+    if plan.writers:
+        return plan.recovery_step
+    return max(aside, default=None)
 
 
 def without_steps(kept: VaultSummary) -> VaultSummary:
@@ -64,5 +68,8 @@ def current_state(
     is_early = plan.from_generation > 0 and (step or 0) <= plan.recovery_step
     if not (is_passed or is_undone or is_early):
         return kept
-    verified = kept.verified_step if (kept.verified_step or 0) <= plan.recovery_step else None
+    if (kept.verified_step or 0) <= plan.recovery_step:
+        verified = kept.verified_step
+    else:
+        verified = None
     return replace(kept, safe_step=plan.recovery_step or None, verified_step=verified, certified_step=None)

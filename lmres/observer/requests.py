@@ -75,7 +75,8 @@ def hold_node(observer: Observer, node_id: str, kind: Kind, reason: str) -> Hold
 
     snapshot, changed = observer.update(change)
     view = snapshot.view
-    role, successor = node_role(view, _member(view, node_id)), None
+    role = node_role(view, _member(view, node_id))
+    successor = None
     if kind == "readmit":
         message = _readmitted(view, node_id, role, changed)
     else:
@@ -98,16 +99,21 @@ def _member(view: View, node_id: str) -> Member:
     if member is None:
         known = [m.node_id for m in all_members(view)]
         near = nearest_name(node_id, known)
-        there = "" if near.startswith("valid here") else f" valid here: {first_few(known, 20)}"
+        if near.startswith("valid here"):
+            there = ""
+        else:
+            there = f" valid here: {first_few(known, 20)}"
         raise ConfigError(f"no node {shown(node_id)} in this run; {near}{there}")
     return member
 
 
 def _heirs(view: View) -> dict[int, str]:
     """Return the standby that takes each slot next. A broken replica is served first, then one that leaves already."""
-    found, standbys = dict[int, str](), {m.node_id for m in view.standbys()}
+    found = dict[int, str]()
+    standbys = {m.node_id for m in view.standbys()}
     for own in sorted(group_views(view), key=lambda own: (is_complete(own), not was_asked(own))):
-        plan, decision = own.newest_plan(), next_decisions(view).get(own.group)
+        plan = own.newest_plan()
+        decision = next_decisions(view).get(own.group)
         if plan is not None and isinstance(decision, Commit):
             found |= {n.slot: n.node_id for n in decision.plan.active if n.node_id in standbys}
         elif plan is not None and _leaves(view, own):
@@ -124,15 +130,18 @@ def _leaves(view: View, own: View) -> bool:
 
 def _drained(view: View, node_id: str, role: Role) -> tuple[str | None, str]:
     """Return the standby that takes the slot of the drained node, and say what happens."""
-    policy, parked = run_policy(view.config), f"{node_id} stays out of use until 'lmres readmit {node_id}'"
+    policy = run_policy(view.config)
+    parked = f"{node_id} stays out of use until 'lmres readmit {node_id}'"
     if policy is not None and policy.recovery.quarantined == "exit":
         parked = f"the agent of {node_id} then exits with code 69 (recovery.quarantined is exit)"
     if role.name == "gone":
         return None, f"{node_id} has left the run; if it comes back, {parked}"
     if role.slot is None:
         return None, f"{node_id} gets no slot from now on; {parked}"
-    own, heir = group_view(view, group_of(view, node_id)), _heirs(view).get(role.slot)
-    decision, when = next_decisions(view).get(own.group), "after a step" if _leaves(view, own) else "now"
+    own = group_view(view, group_of(view, node_id))
+    heir = _heirs(view).get(role.slot)
+    decision = next_decisions(view).get(own.group)
+    when = "after a step" if _leaves(view, own) else "now"
     if heir is not None:
         return heir, f"standby {heir} takes slot {role.slot} of {node_id} {when}; {parked}"
     if own.group is None:
@@ -151,7 +160,10 @@ def _readmitted(view: View, node_id: str, role: Role, changed: bool) -> str:
     if not changed:
         return f"nothing to do: {node_id} is {now}, neither drained nor quarantined"
     is_late = was_asked(group_view(view, group_of(view, node_id)))
-    late = "; its replica was asked to leave already, and starts again" if is_late else ""
+    if is_late:
+        late = "; its replica was asked to leave already, and starts again"
+    else:
+        late = ""
     slots = [slot for slot, heir in _heirs(view).items() if heir == node_id]
     return {
         "active": f"{node_id} keeps slot {role.slot} and is no longer drained{late}",
@@ -172,7 +184,9 @@ def stop_run(observer: Observer, reason: str, *, discard: bool = False) -> StopR
 
     snapshot, changed = observer.update(change)
     view = snapshot.view
-    live, state, request = tuple(m.node_id for m in view.live_members()), run_state(view), view.stop_request()
+    live = tuple(m.node_id for m in view.live_members())
+    state = run_state(view)
+    request = view.stop_request()
     why = request.reason if request is not None else state.reason
     if view.is_over:
         message = f"the run has already {state.name} ({state.reason})"

@@ -82,7 +82,9 @@ def _obstacle(view: View, run_id: str, rule: Callable[[View, Plan, Checkpointing
     if view.is_over:
         raise NoSuchRun(f"the run {shown(run_id)} is over: {run_state(view).reason}")
     plan = view.newest_plan()
-    return rule(view, plan, Checkpointing.of(run_policy(view.config))) if plan else "the run has not started yet"
+    if plan:
+        return rule(view, plan, Checkpointing.of(run_policy(view.config)))
+    return "the run has not started yet"
 
 
 def _ask(observer: Observer, wanted: Request) -> tuple[RunSnapshot, Request]:
@@ -106,7 +108,8 @@ def _ask(observer: Observer, wanted: Request) -> tuple[RunSnapshot, Request]:
 
 def _withdraw(observer: Observer, request: Request, why: str) -> View:
     """Decline a request, unless that is done already or a plan has followed it."""
-    declined, next_plan = request.declined(why), observer.keys.of(Plan, request.generation + 1)
+    declined = request.declined(why)
+    next_plan = observer.keys.of(Plan, request.generation + 1)
 
     def change(view: View) -> tuple[object, tuple[str, ...]] | None:
         is_answered = view.mod_revision(view.keys.of_record(declined)) or view.mod_revision(next_plan)
@@ -119,14 +122,20 @@ def _await_result(
     observer: Observer, snapshot: RunSnapshot, request: Request, result_of: ResultOf[Request, Result], timeout_s: float
 ) -> Result:
     """Follow the run from ``snapshot`` until it shows a result. A request that has not begun in time is withdrawn."""
-    keys, run_id, end_s = observer.keys, observer.run.run_id, time.monotonic() + timeout_s
-    view, ended = snapshot.view, ""
+    keys = observer.keys
+    run_id = observer.run.run_id
+    end_s = time.monotonic() + timeout_s
+    view = snapshot.view
+    ended = ""
     while (result := result_of(view, request, run_id, ended)) is None:
         if view.is_over:
             ended = f"before the run ended ({run_state(view).reason})"
         elif time.monotonic() >= end_s:
             ended = f"within {timeout_s:g} s"
-            needs = "; it needs workers that make steps, and no other change" if isinstance(request, Rehearsal) else ""
+            if isinstance(request, Rehearsal):
+                needs = "; it needs workers that make steps, and no other change"
+            else:
+                needs = ""
             view = _withdraw(observer, request, f"it has not begun {ended}{needs}")
         else:
             try:
@@ -155,7 +164,8 @@ def rehearse(observer: Observer, reason: str, timeout_s: float) -> RehearsalResu
 
     After ``timeout_s`` a rehearsal that has not begun is withdrawn.
     """
-    run_id, view = observer.run.run_id, observer.read().view
+    run_id = observer.run.run_id
+    view = observer.read().view
     if obstacle := _obstacle(view, run_id, obstacle_to_pause):
         return _no_rehearsal(run_id, obstacle)
     snapshot, request = _ask(observer, Rehearsal(number=1, generation=view.generation, reason=reason))
@@ -164,22 +174,33 @@ def rehearse(observer: Observer, reason: str, timeout_s: float) -> RehearsalResu
 
 def rehearsal_result(view: View, request: Rehearsal, run_id: str, ended: str = "") -> RehearsalResult | None:
     """See ``ResultOf``."""
-    declined, plans = why_declined(view, request), view.plans_after(request.generation)
+    declined = why_declined(view, request)
+    plans = view.plans_after(request.generation)
     if declined is not None:
         return _no_rehearsal(run_id, declined)
     if not plans:
-        return _no_rehearsal(run_id, f"it has not begun {ended}") if ended else None
+        if not ended:
+            return None
+        return _no_rehearsal(run_id, f"it has not begun {ended}")
     if not plans[0].rehearsal:
         return _no_rehearsal(run_id, f"another plan came first: {plans[0].reason}")
-    step, group = plans[0].recovery_step, plans[0].parts[0].group if plans[0].parts else None
+    step = plans[0].recovery_step
+    group = plans[0].parts[0].group if plans[0].parts else None
     own = tuple(plan for plan in plans if group is None or plan.generations[group] == plan.generation)
     for attempts, reports, worst in _attempts(view, own):
         is_compared = worst.level == "exact" and group is None and any(r.proved_by is None for r in reports)
         if is_compared and (is_unproved(own[attempts].cause) if own[attempts:] else not view.is_over):
             continue
-        total_s, lost = slowest_s(reports), most_steps_lost(reports)
-        how = f"at the level {worst.level}" if worst.level else "at a level that is not known"
-        who = "the workers" if group is None else f"the workers of replica {group}"
+        total_s = slowest_s(reports)
+        lost = most_steps_lost(reports)
+        if worst.level:
+            how = f"at the level {worst.level}"
+        else:
+            how = "at a level that is not known"
+        if group is None:
+            who = "the workers"
+        else:
+            who = f"the workers of replica {group}"
         message = f"{who} restarted at step {step} and came back {how}"
         message += f" in {total_s:.1f} s" if total_s is not None else ""
         message += f", at attempt {attempts} (see lmres incidents)" if attempts > 1 else ""
@@ -187,10 +208,13 @@ def rehearsal_result(view: View, request: Rehearsal, run_id: str, ended: str = "
         message += f"; the resume is proved, by {worst.proved_by}" if worst.proved_by else ""
         message += f": {worst.reason}" if worst.reason else ""
         found = _rehearsed(run_id, own[:attempts], worst.reason, message)
-        level, proved_by = worst.level or None, worst.proved_by or ""
+        level = worst.level or None
+        proved_by = worst.proved_by or ""
         return replace(found, level=level, steps_lost=lost, total_s=total_s, proved_by=proved_by)
     reason = f"not all workers have made a step {ended}"
-    return _rehearsed(run_id, plans, reason, f"the workers restarted at step {step}, but {reason}") if ended else None
+    if not ended:
+        return None
+    return _rehearsed(run_id, plans, reason, f"the workers restarted at step {step}, but {reason}")
 
 
 def _rehearsed(run_id: str, plans: tuple[Plan, ...], reason: str, message: str) -> RehearsalResult:
@@ -211,7 +235,8 @@ def roll_back(observer: Observer, step: int, reason: str, timeout_s: float, skip
 
     A request that no plan has followed is withdrawn after ``timeout_s``, and if the command is interrupted.
     """
-    run_id, view = observer.run.run_id, observer.read().view
+    run_id = observer.run.run_id
+    view = observer.read().view
     if obstacle := _obstacle(view, run_id, obstacle_to_rollback):
         return _no_rollback(run_id, step, obstacle)
     with ExitStack() as held:
@@ -231,15 +256,19 @@ def roll_back(observer: Observer, step: int, reason: str, timeout_s: float, skip
 
 def rollback_result(view: View, request: Rollback, run_id: str, ended: str = "") -> RollbackResult | None:
     """See ``ResultOf``."""
-    declined, plans = why_declined(view, request), view.plans_after(request.generation)
+    declined = why_declined(view, request)
+    plans = view.plans_after(request.generation)
     if declined is not None:
         return _no_rollback(run_id, request.step, declined)
     if not plans:
-        return _no_rollback(run_id, request.step, f"it has not begun {ended}", then="") if ended else None
+        if not ended:
+            return None
+        return _no_rollback(run_id, request.step, f"it has not begun {ended}", then="")
     if not plans[0].rollback:
         return _no_rollback(run_id, request.step, f"another plan came first ({plans[0].reason}); ask again", then="")
     for attempts, reports, worst in _attempts(view, plans):
-        plan, total_s = plans[attempts - 1], slowest_s(reports)
+        plan = plans[attempts - 1]
+        total_s = slowest_s(reports)
         if plan.recovery_step != request.step and plan.recovery_origin < plans[0].origin:
             return _restarted(run_id, plans[0], f"the run could not continue from it: {plan.reason}")
         if worst.level and worst.level not in RESTORED:
@@ -255,7 +284,9 @@ def rollback_result(view: View, request: Rollback, run_id: str, ended: str = "")
         message += f"; {left_out(((request.step + 1, request.step + request.skip),))}" if request.skip else ""
         message += f"; the state of step {found.set_aside_step} is set aside in files" if found.set_aside_step else ""
         return replace(found, rolled_back=True, level=worst.level or None, total_s=total_s, message=message)
-    return _restarted(run_id, plans[0], f"not all workers have made a step {ended}") if ended else None
+    if not ended:
+        return None
+    return _restarted(run_id, plans[0], f"not all workers have made a step {ended}")
 
 
 def _no_rollback(run_id: str, step: int, reason: str, then: str = ", training goes on") -> RollbackResult:

@@ -74,7 +74,9 @@ def run_policy(config: RunConfig | None) -> Policy | None:
     The agents may have another version of this package: unknown fields are ignored, missing ones have their defaults.
     """
     try:
-        return msgspec.json.decode(config.policy, type=Policy) if config is not None and config.policy else None
+        if config is not None and config.policy:
+            return msgspec.json.decode(config.policy, type=Policy)
+        return None
     except msgspec.DecodeError:
         return None
 
@@ -86,7 +88,8 @@ def next_decisions(view: View) -> Decisions:
         policy = run_policy(view.config)
         if policy is None:
             return {None: decide(view, Recovery(), ClockFacts())}
-        quorum, watched = policy.quorum if policy.mode == "quorum" else None, policy.detection.enabled
+        quorum = policy.quorum if policy.mode == "quorum" else None
+        watched = policy.detection.enabled
         return decide_run(view, quorum, policy.recovery, lambda _: ClockFacts(), Checkpointing(), watched=watched)
 
     return view.derived("forecast", decided)
@@ -95,14 +98,21 @@ def next_decisions(view: View) -> Decisions:
 def reason_of(decision: Decision | None) -> str:
     if isinstance(decision, Commit):
         return f"the agents are deciding: {decision.plan.reason}"
-    return decision.reason if isinstance(decision, Wait) else ""
+    if isinstance(decision, Wait):
+        return decision.reason
+    return ""
 
 
 def replica_state(view: View, own: View) -> ReplicaState:
     """Return what the replica with the records ``own`` is doing."""
-    plan, epoch, group = own.newest_plan(), view.get(Epoch) or Epoch(number=0, members=()), own.group
+    plan = own.newest_plan()
+    epoch = view.get(Epoch) or Epoch(number=0, members=())
+    group = own.group
     done = own.by_node(Done, own.generation)
-    missing = [n for n in plan.active if not own.is_live(n.node_id, n.incarnation)] if plan is not None else []
+    if plan is not None:
+        missing = [n for n in plan.active if not own.is_live(n.node_id, n.incarnation)]
+    else:
+        missing = []
     rules: dict[ReplicaState, bool] = {  # the first that holds counts
         "stopped": plan is not None and plan.action == "stop",
         "finished": have_all(own, Done),
@@ -120,7 +130,8 @@ def replica_state(view: View, own: View) -> ReplicaState:
 
 def run_state(view: View) -> RunState:
     """Return the state of the run, with the reason."""
-    finished, plan = view.finished, view.newest_plan()
+    finished = view.finished
+    plan = view.newest_plan()
     if finished is not None:
         return _ended(view, finished.exit_code, finished.reason)
     if plan is not None and plan.action == "stop":
@@ -140,7 +151,10 @@ def run_state(view: View) -> RunState:
     if view.formed(plan.generation) is None:
         ready = view.by_node(Ready, plan.generation)
         missing = ", ".join(n.node_id for n in plan.active if n.node_id not in ready)
-        reason = f"waiting for these nodes to be ready: {missing}" if missing else "the worker group is forming"
+        if missing:
+            reason = f"waiting for these nodes to be ready: {missing}"
+        else:
+            reason = "the worker group is forming"
         return RunState(name="recovering" if plan.generation > 1 else "forming", reason=reason)
     counts_steps = view.config is not None and view.config.policy is not None
     is_resuming = counts_steps and plan.generation > 1 and not recoveries(view, plan.generation)
@@ -156,7 +170,8 @@ def _ended(view: View, code: int | None, reason: str) -> RunState:
 def _of_replicas(view: View, wait: Wait) -> RunState:
     """Return the state of a run in ``mode: quorum``. It is running as long as enough replicas train."""
     used = [own for own in group_views(view) if (plan := own.newest_plan()) is not None and plan.starts]
-    states, policy = [replica_state(view, own) for own in used], run_policy(view.config) or Policy()
+    states = [replica_state(view, own) for own in used]
+    policy = run_policy(view.config) or Policy()
     others = {
         state.replace("_", " "): [own.group for own, each in zip(used, states, strict=True) if each == state]
         for state in states
@@ -196,21 +211,36 @@ def node_role(view: View, member: Member) -> Role:
     """Return what this node is in the run."""
     plan = view.newest_plan()
     gone = view.get(Gone, member.node_id)
-    slot = plan.slot_of(member.node_id, member.incarnation) if plan is not None else None
+    if plan is not None:
+        slot = plan.slot_of(member.node_id, member.incarnation)
+    else:
+        slot = None
     if gone is not None and gone.incarnation == member.incarnation:
         return Role(name="gone", slot=slot, reason=f"{gone.how}: {gone.reason}")
-    held, hold = view.quarantine_reason(member.node_id), view.hold(member.node_id)
+    held = view.quarantine_reason(member.node_id)
+    hold = view.hold(member.node_id)
     drained = hold is not None and hold.kind == "drain"
     unfit = view.unfit_reason(member.node_id)
     if slot is not None:
-        why = held if drained else f"unhealthy: {unfit}" if unfit is not None else None
-        when = "its replica can leave" if plan is not None and plan.generations else "a standby is available"
+        if drained:
+            why = held
+        elif unfit is not None:
+            why = f"unhealthy: {unfit}"
+        else:
+            why = None
+        if plan is not None and plan.generations:
+            when = "its replica can leave"
+        else:
+            when = "a standby is available"
         return Role(name="active", slot=slot, reason=f"will be replaced when {when} ({why})" if why is not None else "")
     if held is not None:
         return Role(name="drained" if drained else "quarantined", reason=held)
     if plan is not None and member.node_id in plan.dismissed and member not in view.standbys():
         return Role(name="dismissed", reason=plan.dismissed[member.node_id])
-    reason = f"not used, because it is unhealthy: {unfit}" if unfit is not None else ""
+    if unfit is not None:
+        reason = f"not used, because it is unhealthy: {unfit}"
+    else:
+        reason = ""
     return Role(name="standby" if plan is not None else "joined", reason=reason)
 
 

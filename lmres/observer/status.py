@@ -178,19 +178,24 @@ class RunStatus:
 def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunStatus:
     """Return the status of the run. ``heartbeats``: by node id, as far as they were watched."""
     view = snapshot.view
-    config, plan, state, stop = view.config, view.newest_plan(), run.run_state(view), view.stop_request()
+    config = view.config
+    plan = view.newest_plan()
+    state = run.run_state(view)
+    stop = view.stop_request()
     policy = run.run_policy(config)
     # The ranks are listed, so an absurd number counts as unknown.
     known = config is not None and 0 < config.local_world_size <= MAX_LOCAL_WORLD_SIZE
     size = config.local_world_size if config is not None and known else None
-    groups, epoch = group_views(view), view.get(Epoch)
+    groups = group_views(view)
+    epoch = view.get(Epoch)
     states = {own.group: run.replica_state(view, own) for own in groups if own.group is not None}
     nodes = [_node(m, snapshot, heartbeats.get(m.node_id), size or 0) for m in run.all_members(view)]
     step = max((n.step for n in nodes if n.role == "active" and n.step is not None), default=None)
     for at, n in enumerate(nodes):
         vault = current_state(group_view(view, n.replica), state, n.role, n.state, step)
         nodes[at] = replace(n, state=vault, replica_state=states[n.replica] if n.replica is not None else None)
-    kept, is_over = [n.state for n in nodes if n.state is not None], state.name in OVER
+    kept = [n.state for n in nodes if n.state is not None]
+    is_over = state.name in OVER
     restorable = max(filter(None, (k.durable_step if is_over else k.safe_step for k in kept)), default=None)
     if is_over:  # the last heartbeats are older than the last plan, and the memory is given up
         restorable = last_step(view) or restorable
@@ -198,7 +203,10 @@ def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunS
         nodes = [replace(n, state=n.state and without_steps(n.state)) for n in nodes]
     nodes.sort(key=lambda n: (n.slot is None or n.role == "gone", n.role, n.slot or 0, n.node_id))
     standbys = sum(n.role == "standby" for n in nodes)
-    budget = policy.checkpoint if policy is not None and policy.checkpoint.interval_steps == AUTO else None
+    if policy is not None and policy.checkpoint.interval_steps == AUTO:
+        budget = policy.checkpoint
+    else:
+        budget = None
     mode = policy.mode if policy is not None else "restart"
     can_return = Checkpointing.of(policy).enabled or mode == "quorum" or config is None
     is_dynamic = mode == "quorum" and policy is not None and policy.quorum.world == "dynamic"
@@ -252,13 +260,18 @@ def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunS
         return replace(status, health="warning" if warnings else "stopped", warnings=warnings)
     if is_over:
         return replace(status, health="ok" if state.name == "succeeded" else "failed")
-    warnings = tuple(filter(None, _warnings(status, view, policy))) if plan is not None else ()
+    if plan is not None:
+        warnings = tuple(filter(None, _warnings(status, view, policy)))
+    else:
+        warnings = ()
     return replace(status, health="ok" if state.name == "running" and not warnings else "warning", warnings=warnings)
 
 
 def _warnings(status: RunStatus, view: View, policy: Policy | None) -> Iterator[str]:
     """Yield what is missing, the worst first. Files and a store on several hosts are optional, so they are not."""
-    nodes, plan, tried = [n for n in status.nodes if n.role in ("active", "standby")], status.plan, status.way_back
+    nodes = [n for n in status.nodes if n.role in ("active", "standby")]
+    plan = status.plan
+    tried = status.way_back
     yield from _unprotected(nodes)
     is_running = status.state == "running"
     if is_running and policy is not None:
@@ -290,7 +303,10 @@ def _warnings(status: RunStatus, view: View, policy: Policy | None) -> Iterator[
 
 
 def heartbeat_interval_s(view: View) -> float:
-    interval_ms = view.config.heartbeat_interval_ms if view.config is not None else 500
+    if view.config is not None:
+        interval_ms = view.config.heartbeat_interval_ms
+    else:
+        interval_ms = 500
     return min(60_000, max(0, interval_ms)) / 1000
 
 
@@ -298,10 +314,13 @@ def _lack(kept: VaultSummary | None, others: int, policy: Policy) -> str:
     """Say if a node's state has too few copies. Each of the ``others``, the replicas that train, has one too."""
     if kept is None or kept.safe_step is None:
         return "no step can be restored yet"
-    held, wanted = kept.copies + others, max(kept.copies_wanted + others, policy.checkpoint.replicas)
+    held = kept.copies + others
+    wanted = max(kept.copies_wanted + others, policy.checkpoint.replicas)
     if held == 1:
         return "the state has only one copy in memory, which is lost with its host"
-    return f"the state has {held} copies instead of {wanted}" if held < wanted else ""
+    if held < wanted:
+        return f"the state has {held} copies instead of {wanted}"
+    return ""
 
 
 def _troubles(node: NodeStatus, late_s: float) -> Iterator[str]:
@@ -321,7 +340,9 @@ def _named(found: Sequence[tuple[str, str]]) -> list[str]:
         names.setdefault(trouble, []).append(name)
     lines = [f"{some_names(each)}: {trouble}" for trouble, each in names.items()]
     more = len(lines) - MAX_NAMED
-    return [*lines[:MAX_NAMED], f"and {more} more of this kind"] if more > 1 else lines
+    if more > 1:
+        return [*lines[:MAX_NAMED], f"and {more} more of this kind"]
+    return lines
 
 
 def _lag(nodes: Sequence[NodeStatus]) -> MeasuredLag | None:
@@ -348,7 +369,8 @@ def _replicas(
     told: Mapping[int | None, Participation],
 ) -> tuple[ReplicaStatus, ...]:
     """Return the replicas that were ever started."""
-    steps, found = {n.node_id: n.step or 0 for n in nodes}, []
+    steps = {n.node_id: n.step or 0 for n in nodes}
+    found = []
     for group, state in states.items():
         own = group_view(view, group)
         if (plan := own.newest_plan()) is None or not plan.starts:
@@ -372,13 +394,18 @@ def _replicas(
 
 def _node(member: Member, snapshot: RunSnapshot, heartbeat: LeaseAge | None, size: int) -> NodeStatus:
     view = snapshot.view
-    role, entry = run.node_role(view, member), snapshot.leases.get(member.node_id)
+    role = run.node_role(view, member)
+    entry = snapshot.leases.get(member.node_id)
     lease = entry.lease if entry is not None else None
     if lease is not None and lease.incarnation != member.incarnation:
         lease = None
     own = group_view(view, group_of(view, member.node_id) if role.slot is not None else None)
-    plan, ready = own.newest_plan(), own.get(Ready, own.generation, member.node_id)
-    exposed = own.get(Unprotected, own.generation, member.node_id) if role.name == "active" else None
+    plan = own.newest_plan()
+    ready = own.get(Ready, own.generation, member.node_id)
+    if role.name == "active":
+        exposed = own.get(Unprotected, own.generation, member.node_id)
+    else:
+        exposed = None
     return replace(
         msgspec.convert(member, NodeStatus, from_attributes=True),
         role=role.name,
@@ -404,7 +431,9 @@ def _node(member: Member, snapshot: RunSnapshot, heartbeat: LeaseAge | None, siz
 
 def _advice(view: View, state: RunState, nodes: Sequence[NodeStatus], policy: Policy | None) -> str:
     """Return how to bring the node that the run waits for, or whether and when a group that has shrunk grows again."""
-    joined, config, plan = sum(n.role == "joined" for n in nodes), view.config, view.newest_plan()
+    joined = sum(n.role == "joined" for n in nodes)
+    config = view.config
+    plan = view.newest_plan()
     can_grow = state.name == "running" and policy is not None and policy.mode != "quorum"
     if can_grow and plan is not None and policy is not None and (lacking := growth.lacking(view, plan)):
         size = f"the group has {len(plan.active)} of {len(plan.active) + lacking} nodes"
@@ -428,7 +457,9 @@ def _unprotected(nodes: Sequence[NodeStatus]) -> list[str]:
     found = [n for n in nodes if n.unprotected]
     lines = [f"the training state is not protected on {n.node_id}: {n.unprotected}" for n in found[:MAX_NAMED]]
     more = len(found) - len(lines)
-    return [*lines, f"the training state is not protected on {more} more of the nodes"] if more else lines
+    if more:
+        return [*lines, f"the training state is not protected on {more} more of the nodes"]
+    return lines
 
 
 def total_losses(policy: Policy | None, store_host: str | None) -> list[str]:
@@ -445,7 +476,8 @@ def total_losses(policy: Policy | None, store_host: str | None) -> list[str]:
 def _not_covered(policy: Policy | None, nodes: Sequence[NodeStatus], *, only_missing: bool = False) -> list[str]:
     """``only_missing``: without single checks that the policy leaves out, and standbys where all nodes train."""
     lines = []
-    keeps_state, is_quorum = Checkpointing.of(policy).enabled, policy is not None and policy.mode == "quorum"
+    keeps_state = Checkpointing.of(policy).enabled
+    is_quorum = policy is not None and policy.mode == "quorum"
     if policy is None or not policy.detection.enabled:
         lines.append("hangs, stragglers, silent corruption and unhealthy hosts are not detected (detection is off)")
     elif not only_missing and (why := why_not_compared(policy)):
@@ -459,6 +491,9 @@ def _not_covered(policy: Policy | None, nodes: Sequence[NodeStatus], *, only_mis
     is_dynamic = policy is not None and is_quorum and policy.quorum.world == "dynamic"
     if not any(n.role == "standby" and not n.reason for n in nodes) and not (only_missing and is_dynamic):
         choice = policy.recovery.on_no_standby if policy is not None else "wait"
-        then = "its replica is missing until one joins" if is_quorum and choice != "fail" else _NO_STANDBY[choice]
+        if is_quorum and choice != "fail":
+            then = "its replica is missing until one joins"
+        else:
+            then = _NO_STANDBY[choice]
         lines.append(f"there is no standby: if a node is lost, {then}")
     return lines

@@ -31,7 +31,10 @@ class RunVaults:
     def of(run: RunAddress, view: View) -> RunVaults:
         """Raises VaultAway if the run has no workers, ConfigError if the secret can not be read."""
         newest = view.newest_plan()
-        group = min(training(view), default=0) if newest is not None and newest.generations else None
+        if newest is not None and newest.generations:
+            group = min(training(view), default=0)
+        else:
+            group = None
         own = group_view(view, group)
         plan = own.newest_plan()
         if plan is None or view.config is None:

@@ -36,7 +36,10 @@ def read_policy(path: str | Path | None, note: Callable[[str], None] | None = No
     text = read_text(path, what="policy")
     if not worker_config.is_worker_config(text, str(path)):
         policy = parse_policy(text, source=str(path))
-        word = _NO_DIRECTORY.search(text) if policy.checkpoint.durable.directory is None else None
+        if policy.checkpoint.durable.directory is None:
+            word = _NO_DIRECTORY.search(text)
+        else:
+            word = None
         if word and (left := left_behind(word[1])):  # up to version 0.6, this word named a folder
             raise ConfigError(f"policy {path}: {DIRECTORY}: found {word[1]}; write null for no folder{left}")
         return policy

@@ -18,7 +18,9 @@ def shown(value: object) -> str:
         # Python refuses to print an integer of many thousand digits.
         return "a whole number of more than 70 digits"
     text = repr(value)
-    return text if len(text) <= MAX_SHOWN_CHARS else f"{text[: MAX_SHOWN_CHARS - 3]}..."
+    if len(text) <= MAX_SHOWN_CHARS:
+        return text
+    return f"{text[: MAX_SHOWN_CHARS - 3]}..."
 
 
 def nearest_name(name: str, valid: Iterable[str]) -> str:
@@ -26,7 +28,9 @@ def nearest_name(name: str, valid: Iterable[str]) -> str:
     names = sorted(valid)
     # The name is cut because the comparison takes quadratic time.
     near = difflib.get_close_matches(name[:MAX_SHOWN_CHARS].lower(), names, n=1, cutoff=0.5)
-    return f"did you mean '{near[0]}'?" if near else f"valid here: {', '.join(names)}"
+    if near:
+        return f"did you mean '{near[0]}'?"
+    return f"valid here: {', '.join(names)}"
 
 
 def allowed(schema: JsonSchema, name: str = "") -> str:
@@ -46,9 +50,17 @@ def allowed(schema: JsonSchema, name: str = "") -> str:
             return "one line of text (in quotes if it looks like a number)"
         case "null":
             return "null"
-    low = f"more than {schema['exclusiveMinimum']}" if "exclusiveMinimum" in schema else f"from {schema['minimum']}"
+    if "exclusiveMinimum" in schema:
+        low = f"more than {schema['exclusiveMinimum']}"
+    else:
+        low = f"from {schema['minimum']}"
     most = schema.get("exclusiveMaximum", schema.get("maximum"))
     high = f"{'less than' if 'exclusiveMaximum' in schema else 'at most'} {most:.10g}"
     unit = unit_of(name, schema)
-    also = "" if unit is None else " (or a share such as 1%)" if unit == "%" else " (or a time such as 30s, 2m, 1h)"
+    if unit is None:
+        also = ""
+    elif unit == "%":
+        also = " (or a share such as 1%)"
+    else:
+        also = " (or a time such as 30s, 2m, 1h)"
     return f"a {'whole number' if schema['type'] == 'integer' else 'number'} {low}, {high}{also}"

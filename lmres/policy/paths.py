@@ -52,7 +52,10 @@ def directory(given: str | os.PathLike[str], *, what: str, to_read: bool = False
 
 
 def _read(text: str, what: str, *, allows_url: bool) -> str:
-    found = "a URL that is not shown, since it may hold a secret" if storage_url.may_be_secret(text) else shown(text)
+    if storage_url.may_be_secret(text):
+        found = "a URL that is not shown, since it may hold a secret"
+    else:
+        found = shown(text)
     try:
         path = os.path.expanduser(_DOLLAR.sub(_variable, text))  # noqa: PTH111 - pathlib would change a URL
         if path.startswith("~"):

@@ -123,7 +123,9 @@ class Durable(Section):
 
     @classmethod
     def implied(cls, given: Mapping[str, object]) -> Mapping[str, object]:
-        return {} if given.get("interval_steps") is None else {"interval_s": None}
+        if given.get("interval_steps") is None:
+            return {}
+        return {"interval_s": None}
 
 
 def _is_network(text: str) -> bool:
@@ -167,7 +169,8 @@ class Checkpoint(Section):
         if self.copy_network is not None and not all(map(_is_network, self.copy_network.split(","))):
             allowed = "names of interfaces or their beginnings, and subnets, joined by commas, such as ib,10.1.0.0/16"
             yield "copy_network", f"found {shown(self.copy_network)}; allowed: {allowed}"
-        every, written = self.interval_steps, self.durable.interval_steps
+        every = self.interval_steps
+        written = self.durable.interval_steps
         if self.durable.directory is not None and every != AUTO and written is not None and written < every:
             yield (
                 "durable.interval_steps",
@@ -339,7 +342,9 @@ class Policy(Section):
         has_checkpoints = files.directory is not None and (files.interval_s or files.interval_steps)
         if self.vaults_compare_replays and has_checkpoints:
             return "checkpoints"
-        return "snapshots" if self.vaults_compare_replays and self.recovery.on_spike != "skip" else "nothing"
+        if self.vaults_compare_replays and self.recovery.on_spike != "skip":
+            return "snapshots"
+        return "nothing"
 
     @property
     def keeps_older_snapshots(self) -> bool:
@@ -412,7 +417,8 @@ def diff_policies(
 
     ``theirs`` may come from another version. A field that one side does not have is shown as absent.
     """
-    left, right = dict(_flatten(mine, "")), dict(_flatten(theirs, ""))
+    left = dict(_flatten(mine, ""))
+    right = dict(_flatten(theirs, ""))
     lines = []
     for name in sorted(left.keys() | right.keys()):
         ours = shown(left[name]) if name in left else "absent"

@@ -166,7 +166,10 @@ class _Reader:
         for number, event in enumerate(yaml.parse(text, Loader=_Loader)):
             depth += isinstance(event, yaml.CollectionStartEvent) - isinstance(event, yaml.CollectionEndEvent)
             if depth > MAX_DEPTH or number > MAX_EVENTS:
-                limit = f"deeper than {MAX_DEPTH} levels" if depth > MAX_DEPTH else f"more than {MAX_EVENTS} items"
+                if depth > MAX_DEPTH:
+                    limit = f"deeper than {MAX_DEPTH} levels"
+                else:
+                    limit = f"more than {MAX_EVENTS} items"
                 self.add(event.start_mark, f"found {limit}; this file is a small tree: remove what does not belong")
                 return None
             if isinstance(event, yaml.AliasEvent):
@@ -278,7 +281,8 @@ class _Reader:
         return None
 
     def _value(self, node: yaml.Node, kind: type, path: str) -> object:
-        found, schema = _node_shown(node), msgspec.json.schema(kind)
+        found = _node_shown(node)
+        schema = msgspec.json.schema(kind)
         if isinstance(node, yaml.ScalarNode) and is_nothing(node.value) and {"type": "null"} in schema.get("anyOf", ()):
             return None
         try:
@@ -299,7 +303,10 @@ def _meant(node: yaml.Node, value: Any, name: str, schema: JsonSchema) -> object
     """Return what the node means for a field with this schema, or else its ``value`` in YAML."""
     if isinstance(node, yaml.SequenceNode) and "items" in schema:
         return [_meant(*pair, name, schema["items"]) for pair in zip(node.value, value, strict=True)]
-    found = meant(node.value, name, schema) if isinstance(node, yaml.ScalarNode) else None
+    if isinstance(node, yaml.ScalarNode):
+        found = meant(node.value, name, schema)
+    else:
+        found = None
     return value if found is None else found
 
 
@@ -310,4 +317,6 @@ def _node_shown(node: yaml.Node) -> str:
         return "a list"
     text = shown(node.value)
     is_plain = isinstance(node, yaml.ScalarNode) and node.style is None
-    return text[1:-1] if is_plain and node.value and text[1:-1] == node.value else text
+    if is_plain and node.value and text[1:-1] == node.value:
+        return text[1:-1]
+    return text

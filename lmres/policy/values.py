@@ -81,7 +81,9 @@ def unit_of(name: str, schema: JsonSchema) -> str | None:
     if schema.get("type") != "number":
         return None
     last = re.split(r"[._]", name)[-1]
-    return last if last in _SECONDS else "%" if schema.get("exclusiveMaximum") == 1 else None
+    if last in _SECONDS:
+        return last
+    return "%" if schema.get("exclusiveMaximum") == 1 else None
 
 
 def meant(text: str, name: str, schema: JsonSchema) -> object:
@@ -105,7 +107,9 @@ def meant(text: str, name: str, schema: JsonSchema) -> object:
 def _names(schema: JsonSchema) -> dict[str, object]:
     """Return the values of an enum by the words for them."""
     names = {str(each): each for each in schema["enum"]}
-    return {**names, "warn": "warning"} if "warning" in names else names
+    if "warning" in names:
+        return {**names, "warn": "warning"}
+    return names
 
 
 def with_spellings(name: str, schema: JsonSchema) -> JsonSchema:
@@ -115,7 +119,9 @@ def with_spellings(name: str, schema: JsonSchema) -> JsonSchema:
         choices.append({**each, "items": with_spellings(name, each["items"])} if "items" in each else each)
         if pattern := _pattern(name, each):
             choices.append({"type": "string", "pattern": rf"^\s*(?:{pattern})\s*$"})
-    return {"anyOf": choices} if len(choices) > 1 else dict(choices[0])
+    if len(choices) > 1:
+        return {"anyOf": choices}
+    return dict(choices[0])
 
 
 def _pattern(name: str, schema: JsonSchema) -> str:
@@ -127,7 +133,9 @@ def _pattern(name: str, schema: JsonSchema) -> str:
         return _any_case(_NOTHING)
     if unit := unit_of(name, schema):
         return f"{_NUMBER}|{_PERCENT if unit == '%' else _DURATION}"
-    return _NUMBER if schema.get("type") in ("integer", "number") else ""
+    if schema.get("type") in ("integer", "number"):
+        return _NUMBER
+    return ""
 
 
 def _any_case(words: Iterable[str]) -> str:

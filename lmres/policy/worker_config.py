@@ -15,7 +15,8 @@ from lmres.policy.schema import Policy
 from lmres.policy.strict_yaml import MAX_REPORTED
 from lmres.system.words import counted
 
-_FOLDER, _FLUSH = "checkpoint.disk_folder", "checkpoint.disk_flush_interval"
+_FOLDER = "checkpoint.disk_folder"
+_FLUSH = "checkpoint.disk_flush_interval"
 COUNTERPARTS: Final = {
     "schema_version": ("schema_version",),
     "interval": ("checkpoint.interval_steps", "detection.corruption.interval_steps"),

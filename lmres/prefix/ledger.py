@@ -97,7 +97,8 @@ class Ledger:
                 return  # a faster host has begun the next launch
             training = trainings[self._index]
             if outcome is None and self._before is not None:
-                training = trainings[self._index] = self._before
+                training = self._before
+                trainings[self._index] = training
             elif outcome in ("stopped", "finished"):
                 training.outcome = outcome
             training.group = []

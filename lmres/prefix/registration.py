@@ -128,7 +128,9 @@ class Registration:
 
 
 def _good_outcome() -> Outcome:
-    return "stopped" if LmresHandler.has_stopped_itself else "finished"
+    if LmresHandler.has_stopped_itself:
+        return "stopped"
+    return "finished"
 
 
 def _group_names(request: Request, command: LaunchCommand, chosen: Rendezvous) -> list[str]:

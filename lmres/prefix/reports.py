@@ -84,5 +84,6 @@ def local_runs() -> list[LocalRun]:
     except OSError:
         return []
     answers = (report(name, "where") for name in sorted(set(re.findall(f"@({_NAME}[0-9a-f]+)", sockets))))
-    runs, runtime = [LocalRun(**json.loads(answer)) for answer in answers if answer], own_folders()[0]
+    runs = [LocalRun(**json.loads(answer)) for answer in answers if answer]
+    runtime = own_folders()[0]
     return [run for run in runs if not runtime or run.folders[0] in ("", runtime)]

@@ -59,7 +59,9 @@ def derived_id(command: LaunchCommand, job: Job, total: int, directory: str | No
             name += f"-{os.getpid()}"
     if total == 1 < job.count:  # each task has a run of its own
         name += f"-{job.index}"
-    return f"{name}-{command_digest(words)}" if directory else name
+    if directory:
+        return f"{name}-{command_digest(words)}"
+    return name
 
 
 def command_digest(words: Sequence[str]) -> str:

@@ -119,7 +119,8 @@ class SampleAssigner:
 
     def skip(self) -> None:
         """Let the samples of this step count as not used."""
-        self._counted, self._drawn = None, 0
+        self._counted = None
+        self._drawn = 0
 
     def draw(self, number: tuple[int, int], batch_size: int | None) -> int | None:
         """Return the place of the next sample in the order of this pass, None if the batch or the pass is over.
@@ -195,7 +196,9 @@ class _Pass:
     that is smaller than the others."""
 
     def __init__(self, assigner: SampleAssigner, order: list[int], number: tuple[int, int]) -> None:
-        self._assigner, self._order, self._number = assigner, order, number
+        self._assigner = assigner
+        self._order = order
+        self._number = number
         self._batch_size = _batch_size()
         assigner.reset()
 
@@ -215,7 +218,8 @@ def _batch_size() -> int | None:
 
     Raises ConfigError if the loader fetches batches ahead, or drops the last ones.
     """
-    frame, found = sys._getframe(), None
+    frame = sys._getframe()
+    found = None
     while frame.f_back is not None:
         frame = frame.f_back
         caller = frame.f_locals.get("self")

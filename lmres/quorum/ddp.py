@@ -39,7 +39,9 @@ class _Gradients(GradientGroup):
 
     def _missing(self, living: int) -> float:
         assigner = self._manager.assigner
-        return 1.0 / assigner.contributors() if assigner is not None else super()._missing(living)
+        if assigner is not None:
+            return 1.0 / assigner.contributors()
+        return super()._missing(living)
 
     def _fill(self, flat: torch.Tensor, index: int) -> None:
         if self._manager.assigner is not None and self._manager.assigner.is_idle:

@@ -83,7 +83,8 @@ def place_of(
     ranks = ranks if ranks is not None else int(os.environ.get("WORLD_SIZE", "1"))
     local_store = None
     if ranks > 1:
-        host, port = store_addr or os.environ["MASTER_ADDR"], store_port or int(os.environ["MASTER_PORT"])
+        host = store_addr or os.environ["MASTER_ADDR"]
+        port = store_port or int(os.environ["MASTER_PORT"])
         attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")  # torchrun keeps this store for all attempts
         found = dist.TCPStore(host, port, is_master=False, wait_for_workers=False)
         nth = found.add(f"lmres/quorum/{attempt}/managers of {rank}", 1)  # this may not be the first one
@@ -114,7 +115,9 @@ def join_replicas(
     gloo.local_address = address
     if (session := agent_link.current()) is not None:
         gloo.on_wait = session.mark_progress
-    life, heartbeat, local = uuid.uuid4().hex, Heartbeat(address, ports), None
+    life = uuid.uuid4().hex
+    heartbeat = Heartbeat(address, ports)
+    local = None
     pulses: tuple[str, ...] = (heartbeat.address,)
     if (shared := place.local_store) is not None:  # the ranks exchange their incarnation and their heartbeats
         shared.set_timeout(timedelta(seconds=_TIMEOUT_S))
@@ -182,11 +185,13 @@ def connect_replica(
         ConfigError: No store is named, or the address is not that of a lighthouse.
         StoreLost: The store does not answer.
     """
-    run, endpoint = os.environ.get(RUN, "quorum"), os.environ.get(ENDPOINT, "")
+    run = os.environ.get(RUN, "quorum")
+    endpoint = os.environ.get(ENDPOINT, "")
     config = {"timeout": _TIMEOUT_S if connect_s is None else connect_s, **split_conf(os.environ.get(CONF, ""))}
     lighthouse = "" if endpoint else lighthouse or os.environ.get(LIGHTHOUSE, "")
     if lighthouse:
-        endpoint, config["is_host"] = joined(*host_and_port(lighthouse, f"{LIGHTHOUSE} or lighthouse_addr")), "false"
+        endpoint = joined(*host_and_port(lighthouse, f"{LIGHTHOUSE} or lighthouse_addr"))
+        config["is_host"] = "false"
     if not endpoint:
         raise ConfigError(
             f"neither {LIGHTHOUSE} nor {ENDPOINT} is set. Start lmres lighthouse, and give the first its address."

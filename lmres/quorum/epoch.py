@@ -43,7 +43,10 @@ def without(epoch: Epoch, life: str, *, has_finished: bool) -> Epoch | None:
     index = epoch.index(life)
     if index is None:
         return None
-    finished = (*epoch.finished, epoch.slots[index]) if has_finished else epoch.finished
+    if has_finished:
+        finished = (*epoch.finished, epoch.slots[index])
+    else:
+        finished = epoch.finished
     left = tuple(member for member in epoch.members if member.life != life)
     return replace(epoch, number=epoch.number + 1, members=left, finished=finished)
 
@@ -65,7 +68,9 @@ def is_outdated(found: Epoch, known: Epoch) -> bool:
 
 def renewed(epoch: Epoch, number: int) -> Epoch | None:
     """Return a new epoch with the same members, None if ``number`` is not the newest one."""
-    return replace(epoch, number=number + 1) if epoch.number == number else None
+    if epoch.number == number:
+        return replace(epoch, number=number + 1)
+    return None
 
 
 def has_lost(before: Epoch, now: Epoch) -> bool:
@@ -83,7 +88,9 @@ def newcomers(epoch: Epoch, before: Epoch) -> tuple[EpochMember, ...]:
 def watched_by(epoch: Epoch, life: str) -> EpochMember | None:
     """Return the member that this one watches: the next in the ring."""
     index = epoch.index(life)
-    return epoch.members[(index + 1) % len(epoch.members)] if index is not None and len(epoch.members) > 1 else None
+    if index is not None and len(epoch.members) > 1:
+        return epoch.members[(index + 1) % len(epoch.members)]
+    return None
 
 
 def newcomer_patience_s(*, has_state: bool, is_reached: bool, has_equal: bool) -> float:

@@ -19,7 +19,8 @@ _ATTACH = "lmres.quorum.transparent.worker:attach"
 
 def check_nodes(options: AgentOptions, quorum: Quorum) -> None:
     """Raise ConfigError if the policy needs other numbers of nodes than those of the run."""
-    nodes, size = options.min_nodes, quorum.replica_nodes
+    nodes = options.min_nodes
+    size = quorum.replica_nodes
     if options.elastic_min_nodes is not None:
         raise ConfigError("elastic_min_nodes needs mode: restart. In quorum mode, use quorum.world: dynamic instead")
     if nodes % size:

@@ -30,7 +30,8 @@ class _AfterStep:
     """Counts the steps of an optimizer within a ``with`` block, and calls ``_after_step`` after each."""
 
     def __init__(self, manager: Manager, optimizer: torch.optim.Optimizer) -> None:
-        self._manager, self._optimizer = manager, optimizer
+        self._manager = manager
+        self._optimizer = optimizer
         self._local_step = 0
 
     def __enter__(self: _Self) -> _Self:
@@ -67,7 +68,8 @@ class LocalSGD(_AfterStep):
         if sync_every < 1:
             raise ValueError(f"sync_every must be at least 1, found {sync_every}")
         super().__init__(manager, optimizer)
-        self._model, self._sync_every = model, sync_every
+        self._model = model
+        self._sync_every = sync_every
 
     def _after_step(self) -> None:
         if self._local_step >= self._sync_every:
@@ -147,7 +149,10 @@ class DiLoCo(_AfterStep):
         fragment_update_alpha: float = 0.0,
     ) -> None:
         parts = len(model_fragments)
-        outer = list(outer_optimizer) if isinstance(outer_optimizer, Sequence) else [outer_optimizer] * parts
+        if isinstance(outer_optimizer, Sequence):
+            outer = list(outer_optimizer)
+        else:
+            outer = [outer_optimizer] * parts
         if len(outer) != parts:
             raise ValueError(f"{parts} fragments need one outer optimizer or {parts}, found {len(outer)}")
         if manager._use_async_quorum:
@@ -159,14 +164,19 @@ class DiLoCo(_AfterStep):
         if not 0 <= fragment_update_alpha <= 1:
             raise ValueError(f"fragment_update_alpha must be from 0 to 1, found {fragment_update_alpha}")
         super().__init__(manager, inner_optimizer)
-        self._every, self._delay = sync_every // parts, fragment_sync_delay
+        self._every = sync_every // parts
+        self._delay = fragment_sync_delay
         self._bucket_bytes = (bucket_cap_mb or 1024) * 2**20 if use_bucketization else 0
-        self._alpha, self._quantizes = fragment_update_alpha, should_quantize
+        self._alpha = fragment_update_alpha
+        self._quantizes = should_quantize
         self._gradients: list[torch.Tensor] = []
         self._buckets: list[tuple[list[torch.Tensor], torch.Tensor, LaterWork]] = []
         self._fragments: list[_Fragment] = []
         device = torch.device(backup_device or "cpu")
-        like = on_host_like if pin_memory and device.type == "cpu" else partial(torch.empty_like, device=device)
+        if pin_memory and device.type == "cpu":
+            like = on_host_like
+        else:
+            like = partial(torch.empty_like, device=device)
         for i, (model, optimizer) in enumerate(zip(model_fragments, outer, strict=True)):
             copies = {name: like(local_part(each)).copy_(local_part(each)) for name, each in model.named_parameters()}
             self._fragments.append(fragment := _Fragment(model, optimizer, copies))

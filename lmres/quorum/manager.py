@@ -142,7 +142,8 @@ class Manager:
         max_retries: int | None = None,
         quorum_retries: int = 0,
     ) -> None:
-        kind, transport_kind = type(pg).__name__, type(checkpoint_transport).__name__
+        kind = type(pg).__name__
+        transport_kind = type(checkpoint_transport).__name__
         if pg is not None and not isinstance(pg, ProcessGroup):
             raise ConfigError(f"pg must be a lmres.quorum.ProcessGroupGloo or ProcessGroupNCCL, found {kind}")
         if WorldSizeMode(world_size_mode) is not WorldSizeMode.DYNAMIC:
@@ -154,12 +155,18 @@ class Manager:
             log.warning("Manager does not use %s: the replicas watch each other, and need no server", names)
         if (worker := agent_link.current()) is not None:
             leave_state_to_manager(worker)
-        self._pg, self._transport, self._use_async_quorum = pg, checkpoint_transport, use_async_quorum
+        self._pg = pg
+        self._transport = checkpoint_transport
+        self._use_async_quorum = use_async_quorum
         self._timeout_s = _seconds("TORCHFT_TIMEOUT_SEC", timeout) or 5.0
         self._quorum_s = _seconds("TORCHFT_QUORUM_TIMEOUT_SEC", quorum_timeout)
         self._initial = HeldState.INITIAL if init_sync else HeldState.ALIKE
-        self._max_retries, self._skipped = max_retries, 0
-        uses_nccl = torch.cuda.is_available() if pg is None else isinstance(unwrapped(pg), ProcessGroupNCCL)
+        self._max_retries = max_retries
+        self._skipped = 0
+        if pg is None:
+            uses_nccl = torch.cuda.is_available()
+        else:
+            uses_nccl = isinstance(unwrapped(pg), ProcessGroupNCCL)
         rules = ReplicaRules(least=max(1, min_replica_size), nccl=NcclUse() if uses_nccl else None)
         if worker is None:  # an agent would restart a replica that is removed
             rules = replace(rules, may_return=True, state_s=self._timeout_s)
@@ -171,7 +178,8 @@ class Manager:
             connect_s=_seconds("TORCHFT_CONNECT_TIMEOUT_SEC", connect_timeout),
             address=hostname,
         )
-        self.replicas, lighthouse = self._connection.replicas, self._connection.lighthouse
+        self.replicas = self._connection.replicas
+        lighthouse = self._connection.lighthouse
         self._join_s = JOIN_S if lighthouse is None else max(JOIN_S, lighthouse.join_timeout_ms / 1000)
         self._state = ManagerState(self._give_way, self._carrier())
         if load_state_dict is not None and state_dict is not None:
@@ -203,7 +211,9 @@ class Manager:
                 "Manager does not use checkpoint_transport: its group is no ProcessGroupGloo or ProcessGroupNCCL"
             )
             return None
-        return None if given is None else GivenTransport(given, pg, self.replicas.hand_over, self._timeout_s)
+        if given is None:
+            return None
+        return GivenTransport(given, pg, self.replicas.hand_over, self._timeout_s)
 
     def _give_way(self, error: Exception) -> None:
         log.warning("%s, so this one skips its step; the next one begins with the newest state", error)
@@ -220,8 +230,11 @@ class Manager:
         for a unit notes that in the store. One that has been away for as long, and finds the note, skips the step. If
         all are away, there is no note.
         """
-        replicas, connector, units = self.replicas, self.replicas.connector, self.reductions.units
-        limit, finished = TimeLimit(limit_s, _OVERDUE_TURN_S), units.finished
+        replicas = self.replicas
+        connector = self.replicas.connector
+        units = self.reductions.units
+        limit = TimeLimit(limit_s, _OVERDUE_TURN_S)
+        finished = units.finished
         while not replicas.threads.leaving.wait(_OVERDUE_TURN_S):
             if units.finished != finished or replicas.is_new or len(replicas.slots) < 2:
                 finished = units.finished
@@ -229,7 +242,8 @@ class Manager:
             elif limit.is_over():
                 with replicas.presence.replaced() as is_away:
                     waits = not is_away and (units.begun > finished or replicas.training_step() is None)
-                store, key = connector.open_store(f"{connector.seen}/{replicas.rank}/"), f"overdue/{finished + 1}"
+                store = connector.open_store(f"{connector.seen}/{replicas.rank}/")
+                key = f"overdue/{finished + 1}"
                 with contextlib.suppress(RuntimeError), contextlib.closing(store):  # a lost store is reported elsewhere
                     if waits:
                         store.set(key, "")
@@ -329,7 +343,8 @@ class Manager:
         with self._deciding:
             has_failed = not self._has_joined or self._timed_out is not None or bool(self._share_error()[0])
             if has_failed:
-                self._error = self._timed_out = None
+                self._error = None
+                self._timed_out = None
             self.replicas.contributors.begin_step()
             what = f"a quorum, which needs {self.replicas.rules.least} replicas"
             try:
@@ -343,7 +358,8 @@ class Manager:
                 raise
 
     def _begin_step(self, *, has_failed: bool) -> None:
-        replicas, state = self.replicas, self._state
+        replicas = self.replicas
+        state = self._state
         if has_failed and replicas.is_new:
             if (received := replicas.come_back(state.step)) is not None:
                 self._load(received)
@@ -361,16 +377,19 @@ class Manager:
 
     def _join(self) -> None:
         """Take part with the state of those that train. If none does, with the newest that a member has."""
-        replicas, state = self.replicas, self._state
+        replicas = self.replicas
+        state = self._state
         if self._phase is _Phase.JOINING:
             received = replicas.come_back(state.step)
         else:
-            holds, worker = self._initial, agent_link.current()
+            holds = self._initial
+            worker = agent_link.current()
             if worker is not None and worker.managed is not None and state.parts:
                 self._snapshots = ManagerSnapshots(worker, state.save, replicas.ranks.max_of)
                 if self._snapshots.load(state.step, state.load):
                     holds = HeldState.ALIKE  # with STORED it would train on alone after the others have finished
-            self._phase, has_lighthouse = _Phase.JOINING, self._connection.lighthouse is not None
+            self._phase = _Phase.JOINING
+            has_lighthouse = self._connection.lighthouse is not None
             received = replicas.enter(Entering(holds=holds), state.step, may_begin_anew=has_lighthouse)
         self._phase = _Phase.JOINED
         if received is not None:
@@ -591,7 +610,9 @@ class Manager:
         """Return the number of replicas in the last reduction, or of those that have begun the step if it has had none.
 
         All replicas get the same number at the same place of their program. It is 0 before the first step."""
-        return len(self.replicas.contributors.slots) if self._has_joined else 0
+        if not self._has_joined:
+            return 0
+        return len(self.replicas.contributors.slots)
 
     def participating_rank(self) -> int | None:
         """Return the place of this replica among ``num_participants``, in the order of their slots. It changes when

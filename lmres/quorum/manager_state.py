@@ -33,10 +33,12 @@ class ManagerState(ReplicatedProgram):
     """
 
     def __init__(self, on_skipped: Callable[[Exception], None], carrier: Carrier | None) -> None:
-        self.step = self.batches = 0
+        self.step = 0
+        self.batches = 0
         self.parts: dict[str, tuple[Callable[[Any], None], Callable[[], object]]] = {}
         self.optimizer: torch.optim.Optimizer | None = None
-        self._on_skipped, self.carrier = on_skipped, carrier
+        self._on_skipped = on_skipped
+        self.carrier = carrier
 
     def state(self, *, is_far: bool) -> object:
         return self.save()
@@ -52,7 +54,8 @@ class ManagerState(ReplicatedProgram):
         return {"step": self.step, "batches_committed": self.batches}
 
     def set_counters(self, counters: dict[str, int]) -> None:
-        self.step, self.batches = counters["step"], counters["batches_committed"]
+        self.step = counters["step"]
+        self.batches = counters["batches_committed"]
 
     def save(self) -> tuple[object, ...]:
         parts = {key: save() for key, (_, save) in self.parts.items()}
@@ -94,7 +97,10 @@ class GivenTransport:
     def __init__(
         self, given: CheckpointTransport[Any], pg: ProcessGroupGloo | None, hand_over: HandOver, timeout_s: float
     ) -> None:
-        self._given, self._pg, self._hand_over, self._timeout_s = given, pg, hand_over, timeout_s
+        self._given = given
+        self._pg = pg
+        self._hand_over = hand_over
+        self._timeout_s = timeout_s
         self._failed: set[str] = set()
         """The incarnations of the receivers whose last transfer has failed."""
 
@@ -102,7 +108,8 @@ class GivenTransport:
         """Raises GroupBroken, and another error if that has happened before with this receiver."""
         (counters, parts, *rates), secret = state, self._hand_over.secret
         size = sum(each.nbytes for each in tree_leaves(parts) if isinstance(each, torch.Tensor))
-        step, limit_s = counters["step"], self._timeout_s + size / SLOW_BYTES_PER_S
+        step = counters["step"]
+        limit_s = self._timeout_s + size / SLOW_BYTES_PER_S
         life = now.epoch.members[receiver].life
         try:
             with self._calling(now, limit_s), contextlib.ExitStack() as offered:

@@ -19,7 +19,8 @@ class Optimizer(torch.optim.Optimizer):  # type: ignore[misc]
     """
 
     def __init__(self, manager: Manager, optim: torch.optim.Optimizer) -> None:
-        self.manager, self.optim = manager, optim
+        self.manager = manager
+        self.optim = optim
 
     def add_param_group(self, param_group: dict[str, object]) -> None:
         self.optim.add_param_group(param_group)

@@ -75,7 +75,8 @@ class ProcessGroup(dist.ProcessGroup):  # type: ignore[misc]
 
     def __init__(self, rank: int = 0, size: int = 1) -> None:
         super().__init__(rank, size)
-        self._name = self._handle = ""
+        self._name = ""
+        self._handle = ""
 
     def configure(
         self, store_addr: str, replica_id: str, rank: int, world_size: int, *place: object, **more: Any
@@ -104,7 +105,10 @@ class ProcessGroup(dist.ProcessGroup):  # type: ignore[misc]
 
     def reconfigure(self, opts: ReconfigureOptions) -> Work:
         """Like ``configure``, at the store of the first handle. Raises ValueError if this member's is missing."""
-        handles = sorted(opts.handles) if isinstance(opts.handles, set) else list(opts.handles)
+        if isinstance(opts.handles, set):
+            handles = sorted(opts.handles)
+        else:
+            handles = list(opts.handles)
         if self._handle not in handles:
             raise ValueError(f"found the handles {handles}, expected this group's get_reconfigure_handle() among them")
         store_addr = f"{json.loads(handles[0])['store']}/{opts.uuid}"
@@ -166,8 +170,10 @@ class ProcessGroup(dist.ProcessGroup):  # type: ignore[misc]
         return self.run("alltoall_base", [(output, own, output_sizes, own_sizes, dist.AllToAllOptions())], [output])
 
     # The names differ between the versions of torch.
-    all_gather_single, all_gather_single_coalesced = _allgather_base, allgather_into_tensor_coalesced
-    reduce_scatter_single, reduce_scatter_single_coalesced = _reduce_scatter_base, reduce_scatter_tensor_coalesced
+    all_gather_single = _allgather_base
+    all_gather_single_coalesced = allgather_into_tensor_coalesced
+    reduce_scatter_single = _reduce_scatter_base
+    reduce_scatter_single_coalesced = reduce_scatter_tensor_coalesced
     all_to_all_single = alltoall_base
 
     def barrier(self, opts: object = None) -> Work:
@@ -230,7 +236,8 @@ class BackgroundCollectives:
         """Run a collective once for each of ``calls``, which are its arguments."""
         gpus = list({each.device for each in tree_leaves(calls) if isinstance(each, torch.Tensor) and each.is_cuda})
         future: torch.futures.Future[object] = torch.futures.Future(devices=gpus)
-        stream, is_launched = torch.cuda.current_stream(gpus[0]) if gpus else None, threading.Event()
+        stream = torch.cuda.current_stream(gpus[0]) if gpus else None
+        is_launched = threading.Event()
 
         def launch() -> list[dist.Work]:
             try:
@@ -239,7 +246,8 @@ class BackgroundCollectives:
                 is_launched.set()
 
         def run(works: list[dist.Work] | None = None) -> None:
-            limit, failure = TimeLimit(limit_s), None
+            limit = TimeLimit(limit_s)
+            failure = None
             with torch.cuda.stream(stream) if gpus else contextlib.nullcontext():
                 try:
                     self.group.wait(launch() if works is None else works, limit)
@@ -312,7 +320,8 @@ class ProcessGroupGloo(ProcessGroup):
             group = self._connect(create_store_client(store_addr, limit), rank, world_size, 5 * limit.total_seconds())
         except RuntimeError as error:
             raise ProgramError(f"replica {replica_id} cannot connect to the others at {store_addr}: {error}") from error
-        self._background, self._place = BackgroundCollectives(group), (rank, world_size)
+        self._background = BackgroundCollectives(group)
+        self._place = (rank, world_size)
         atexit.register(self.shutdown)  # Python's exit aborts a process in which a thread returns from gloo
 
     def _connect(self, store: dist.Store, rank: int, size: int, connect_s: float) -> GlooGroup:
@@ -326,8 +335,10 @@ class ProcessGroupGloo(ProcessGroup):
     @contextlib.contextmanager
     def lent(self, group: GlooGroup) -> Iterator[None]:
         """Have the members of ``group`` within the block."""
-        before, background = (self._background, self._place), BackgroundCollectives(group)
-        self._background, self._place = background, (group.rank, group.size)
+        before = (self._background, self._place)
+        background = BackgroundCollectives(group)
+        self._background = background
+        self._place = (group.rank, group.size)
         try:
             yield
         finally:
@@ -338,7 +349,9 @@ class ProcessGroupGloo(ProcessGroup):
         self.timeout = timeout
 
     def errored(self) -> Exception | None:
-        return None if self._background is None else self._background.error
+        if self._background is None:
+            return None
+        return self._background.error
 
     def abort(self) -> None:
         if self._background is not None:
@@ -357,7 +370,8 @@ class ProcessGroupGloo(ProcessGroup):
     def getSize(self) -> int:
         return self._place[1]
 
-    rank, size = getRank, getSize
+    rank = getRank
+    size = getSize
 
 
 class ProcessGroupNCCL(ProcessGroupGloo):
@@ -435,7 +449,8 @@ class ProcessGroupWrapper(ProcessGroup):
     def getSize(self) -> int:
         return int(self.parent.size())
 
-    rank, size = getRank, getSize
+    rank = getRank
+    size = getSize
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}(pg={self.parent!r})"

@@ -114,7 +114,8 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
             self._leave_with(int(ours.exit_code), str(ours))
 
     def _start(self) -> None:
-        self._agent, self._is_started = torch_agent.calling_agent(), True
+        self._agent = torch_agent.calling_agent()
+        self._is_started = True
         if torch_agent.restarts_left(self._agent) == 0:
             log.warning("--max-restarts is 0, so the first crash of a worker here ends this agent; give it more")
         warn_if_off(self._policy)

@@ -203,7 +203,10 @@ def parse_options(
     allowed."""
     reader = _OptionReader(config=config)
     for key in sorted(config.keys() - KEYS.keys(), key=str):
-        name = key if isinstance(key, str) and key.isprintable() and len(key) <= 64 else shown(key)
+        if isinstance(key, str) and key.isprintable() and len(key) <= 64:
+            name = key
+        else:
+            name = shown(key)
         nearest = nearest_name(str(key), KEYS)
         reader.problems.append(f"{name}: unknown key with value {shown(config[key])} in --rdzv-conf; {nearest}")
     if not 1 <= min_nodes <= max_nodes:
@@ -257,7 +260,9 @@ def parse_options(
 
 def policy_file(path: str) -> str | None:
     """Return the file that the key ``policy`` names, None for all defaults."""
-    return None if path == DEFAULT_POLICY and not Path(path).is_file() else path
+    if path == DEFAULT_POLICY and not Path(path).is_file():
+        return None
+    return path
 
 
 def split_conf(text: str) -> dict[str, str]:
@@ -342,7 +347,8 @@ def parse_endpoint(endpoint: str, max_nodes: int = 1, default_port: int = DEFAUL
     host, colon, port = text.partition(":")
     if text.startswith("["):
         host, bracket, rest = text[1:].partition("]")
-        colon, port = rest[:1], rest[1:]
+        colon = rest[:1]
+        port = rest[1:]
         if not bracket or colon not in ("", ":"):
             raise ConfigError(f"{found}; allowed: [ADDRESS]:PORT with one pair of brackets")
         if not isinstance(_address_or_none(host), ipaddress.IPv6Address):
@@ -410,7 +416,8 @@ class _OptionReader:
             self.problems.append(f"store_type: found {shown(kind)}; {nearest_name(kind, STORE_TYPES)}")
         if kind == "file":
             kind = "tcp"
-            endpoint = self.file_endpoint = self.attempt(lambda: endpoint_of_file(endpoint)) or "localhost"
+            endpoint = self.attempt(lambda: endpoint_of_file(endpoint)) or "localhost"
+            self.file_endpoint = endpoint
         unused = sorted(self.config.keys() & ETCD_KEYS) if kind == "tcp" else []
         for key in unused:
             self.problems.append(f"{key}: found {shown(self.config[key])}; it needs store_type=etcd")
@@ -475,7 +482,10 @@ class _OptionReader:
         value = self.config.get(key)
         if value is None or isinstance(value, bool):
             return value
-        word = str(value).strip().lower() if isinstance(value, (int, str)) and len(str(value)) < 8 else ""
+        if isinstance(value, (int, str)) and len(str(value)) < 8:
+            word = str(value).strip().lower()
+        else:
+            word = ""
         found = _SHORT_SWITCH.get(word, switch(word))
         if found is None:
             self.add(key, value, "true or false")

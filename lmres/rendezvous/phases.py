@@ -124,4 +124,6 @@ class Marks:
 
 
 def _span(start: int | None, end: int | None) -> int | None:
-    return None if start is None or end is None else end - start
+    if start is None or end is None:
+        return None
+    return end - start

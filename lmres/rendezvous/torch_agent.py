@@ -75,7 +75,8 @@ class WorkerSpec:
 
 
 def worker_spec(agent: ElasticAgent | None) -> WorkerSpec:
-    spec, launch = _spec(agent), None
+    spec = _spec(agent)
+    launch = None
     program = getattr(spec, "entrypoint", None)
     if isinstance(program, str) and getattr(spec, "numa_options", None) is None:
         with contextlib.suppress(AttributeError, TypeError, ValueError, LookupError):
@@ -124,7 +125,9 @@ def group_state(agent: ElasticAgent | None) -> str:
     state = getattr(getattr(agent, "_worker_group", None), "state", None)
     if state == WorkerState.SUCCEEDED:
         return "succeeded"
-    return "failed" if state in (WorkerState.FAILED, WorkerState.UNHEALTHY) else "other"
+    if state in (WorkerState.FAILED, WorkerState.UNHEALTHY):
+        return "failed"
+    return "other"
 
 
 def passed_barrier_store(world_size: int) -> dist.Store:
@@ -140,7 +143,10 @@ def passed_barrier_store(world_size: int) -> dist.Store:
 def child_failed(name: str, cause: Cause, folder: Path) -> ChildFailedError:
     """Return torch's own error for failed workers, with the first cause of the whole run as its root cause."""
     error_file = folder / "first_cause.json"
-    printed = cause.exception.last_lines if cause.exception is not None else cause.output
+    if cause.exception is not None:
+        printed = cause.exception.last_lines
+    else:
+        printed = cause.output
     lines = [f"first cause: {cause.headline()}", *printed]
     extra = {"py_callstack": "\n".join(lines), "timestamp": str(int(time.time()))}
     with contextlib.suppress(OSError):  # for example a full disk: the error is then raised without a traceback
@@ -237,18 +243,24 @@ def given_shutdown_timeout_s() -> float | None:
 def given_node_rank() -> int | None:
     """Return torchrun's ``--node-rank``, None if the user gave none. ``planner/ordering.py`` uses it."""
     args = caller_arguments()
-    return node_rank_in(args, sys.argv[1:], os.environ) if args is not None else None
+    if args is None:
+        return None
+    return node_rank_in(args, sys.argv[1:], os.environ)
 
 
 def node_rank_in(args: argparse.Namespace, words: Sequence[str], environ: Mapping[str, str]) -> int | None:
     """Return the node rank of these parsed arguments. Only the command's ``words`` tell a 0 from torchrun's default."""
     rank = getattr(args, "node_rank", None)
     if rank is None or rank != 0 or "PET_NODE_RANK" in environ:
-        return None if rank is None else _number("--node-rank", str(rank))
+        if rank is None:
+            return None
+        return _number("--node-rank", str(rank))
     program = [getattr(args, "training_script", None), *(getattr(args, "training_script_args", None) or ())]
     if list(words[-len(program) :]) != program:
         return 0  # a launcher has called torchrun with other words; if all nodes have this 0, it does not count
-    return 0 if any(word.startswith(("--node-", "--node_")) for word in words[: -len(program)]) else None
+    if any(word.startswith(("--node-", "--node_")) for word in words[: -len(program)]):
+        return 0
+    return None
 
 
 def host_index(environ: Mapping[str, str] = os.environ) -> int | None:

@@ -101,7 +101,12 @@ def classify_exception(*, type_name: str, message: str, out_of_memory: str = "")
     ``out_of_memory``: how the kernel ended the data loader's worker that the message names (``killed_loader``)."""
     line = message.strip().splitlines()[0][:300] if message.strip() else ""
     ours = type_name.startswith("lmres.errors.")  # its message is complete without the type
-    detail = line if ours and line else f"{type_name}: {line}" if line else type_name
+    if ours and line:
+        detail = line
+    elif line:
+        detail = f"{type_name}: {line}"
+    else:
+        detail = type_name
     short = type_name.rsplit(".", 1)[-1]
     if out_of_memory:
         detail = f"a worker of the data loader was killed: {out_of_memory}; {detail}"[:400]

@@ -45,7 +45,8 @@ class MemoryHistory:
     def growth(self) -> str:
         """Return how the memory has grown, in words; empty if it has not grown steadily."""
         growing = [samples for samples in self._samples.values() if _is_steady(samples)]
-        before, after = sum(samples[0].size for samples in growing), sum(samples[-1].size for samples in growing)
+        before = sum(samples[0].size for samples in growing)
+        after = sum(samples[-1].size for samples in growing)
         if after - before < LEAST_BYTES:
             return ""
         steps = max(samples[-1].step - samples[0].step for samples in growing)
@@ -53,7 +54,9 @@ class MemoryHistory:
 
 
 def _is_steady(samples: list[_Sample]) -> bool:
-    first, last = samples[0], samples[-1]
+    first = samples[0]
+    last = samples[-1]
     middle = min(samples, key=lambda sample: abs(2 * sample.step - first.step - last.step))
-    grown, least_half = last.size - first.size, min(middle.size - first.size, last.size - middle.size)
+    grown = last.size - first.size
+    least_half = min(middle.size - first.size, last.size - middle.size)
     return last.step > first.step and grown > LEAST_SHARE * first.size and least_half >= LEAST_IN_HALF * grown

@@ -27,7 +27,9 @@ LEAD, MARGIN = 8, 2
 """An episode may have begun so many steps before it is noticed, and its cause so many more."""
 NEWS = {"spike": (1000, 2), "shift": (10_000, 10)}
 """After a message, another needs so many steps, or so many times the loss."""
-WILD, HIGH, HUGE = 5, 1.6, 30
+WILD = 5
+HIGH = 1.6
+HUGE = 30
 NEAR = 0.2
 """Of the distance that begins an episode. A median of many steps tells a much smaller one from noise."""
 
@@ -66,7 +68,9 @@ class SpikeJudge:
     def add(self, step: int, loss: float, update: float, rate: float) -> HighLoss | None:
         """Judge a step by its finite loss, the size of its update and its learning rate."""
         if self.rate < min(rate, self.top_rate) and rate < WILD * self.top_rate:
-            self.calm, self.episode, self.far = [], [], 0.0
+            self.calm = []
+            self.episode = []
+            self.far = 0.0
         self.rate = rate
         is_wild = update > WILD * self.top_update > 0
         if not self.episode:
@@ -83,7 +87,8 @@ class SpikeJudge:
         if is_back or len(self.episode) >= LONGEST or (found is not None and found.kind == "spike"):
             if sum(map(self._is_far, self.episode)) >= LEAD // 2:
                 self.quiet = max(-2 * LONGEST, min(0, self.quiet) - 2 * len(self.episode))
-            last, self.episode = self.episode[len(self.episode) // 2 :], []
+            last = self.episode[len(self.episode) // 2 :]
+            self.episode = []
             self.calm = self.calm if is_back else []
             self._learn(0, last[-HISTORY:], update)
         return found
@@ -104,14 +109,17 @@ class SpikeJudge:
         return True
 
     def _learn(self, step: int, losses: list[float], update: float) -> None:
-        calm = self.calm = (self.calm + losses)[-HISTORY:]
-        self.top_update, self.top_rate = max(self.top_update, update), max(self.top_rate, self.rate)
+        calm = (self.calm + losses)[-HISTORY:]
+        self.calm = calm
+        self.top_update = max(self.top_update, update)
+        self.top_rate = max(self.top_rate, self.rate)
         if len(calm) < RECENT:
             self.far = 0.0
         elif step % LEAD == 0 or not self.far:
             self.level = min(median(calm), median(calm[-RECENT:]))
             self.top_level = max(self.top_level, self.level)
-            noise, stair = _noise(calm), median(calm[-LEAD:]) - median(calm[-2 * LEAD : -LEAD])
+            noise = _noise(calm)
+            stair = median(calm[-LEAD:]) - median(calm[-2 * LEAD : -LEAD])
             if stair > max(2.5 * noise, self.level / 10):
                 self.quiet = min(0, self.quiet)
             # A loss that is not positive has no scale. One that has nearly vanished keeps that of its beginning.
@@ -138,9 +146,13 @@ class SpikeJudge:
         is_rare = rises <= 1 and self.quiet > 1.25 * max(PATIENCE, turn)
         if self.is_wild or (turn and ((is_high and is_rare) or max(times) > HUGE)):
             is_due = len(losses) >= min(turn + PATIENCE, LONGEST)
-            return HighLoss("spike", first, first + turn, self.level, self.level + now) if is_due else None
+            if not is_due:
+                return None
+            return HighLoss("spike", first, first + turn, self.level, self.level + now)
         is_due = len(losses) >= 2 * PATIENCE and now > self.far / 2
-        return HighLoss("shift", first, first, self.level, self.level + now) if is_due else None
+        if not is_due:
+            return None
+        return HighLoss("shift", first, first, self.level, self.level + now)
 
 
 def _noise(losses: list[float]) -> float:
@@ -151,12 +163,15 @@ def _noise(losses: list[float]) -> float:
 def _turns(losses: list[float], least: float) -> tuple[int, int]:
     """Return the last place at which the loss rises, or falls much faster than before, by ``least``; 0 for none. And
     return how often it has begun to rise."""
-    least, turn, rises = max(least, 4 * _noise(losses)), 0, list[int]()
+    least = max(least, 4 * _noise(losses))
+    turn = 0
+    rises = list[int]()
     share = max(0.1, 4 * median(abs(after / before - 1) if before else 0 for before, after in pairwise(losses)))
     ahead = [median(losses[at : at + 3]) for at in range(len(losses) - 2)]
     for at in range(1, len(ahead)):
         before = ahead[max(0, at - 3)]
-        change, fallen = ahead[at] - before, max(0.0, ahead[max(0, at - 6)] - before)
+        change = ahead[at] - before
+        fallen = max(0.0, ahead[max(0, at - 6)] - before)
         enough = max(least, abs(before) * min(share, 0.5))
         is_faster = at >= 6 and min(losses[at - 3 : at]) - max(losses[at : at + 3]) - 1.5 * fallen > enough
         is_drop = losses[at - 1] > 4 * max(losses[at : at + 3]) > 0

@@ -117,7 +117,9 @@ class _Track:
         return self.reported_ms is None or (self.recovered and now_ms - self.reported_ms >= AGAIN_MS)
 
     def end_series(self) -> None:
-        self.streak, self.excess_us, self.recovered = 0, {}, True
+        self.streak = 0
+        self.excess_us = {}
+        self.recovered = True
 
 
 @dataclass(slots=True)
@@ -138,7 +140,9 @@ class StragglerJudge:
 
     def regroup(self, ranks: int, *, kept: Collection[int]) -> None:
         """Go on with so many ranks, after a window that does not count. ``kept``: those that were not restarted."""
-        self.ranks, self._begin, self._skips_window = ranks, {}, True
+        self.ranks = ranks
+        self._begin = {}
+        self._skips_window = True
         self._tracks = {rank: track for rank, track in self._tracks.items() if rank in kept}
 
     def see(
@@ -151,13 +155,15 @@ class StragglerJudge:
             return ()
         last, self._last = self._last, newest
         if newest.keys() != self._begin.keys() or not all(_goes_on(last[r], p) for r, p in newest.items()):
-            self._begin, self._begin_ms = newest, now_ms
+            self._begin = newest
+            self._begin_ms = now_ms
             return ()
         advanced = all(p.steps - self._begin[r].steps >= WINDOW_STEPS for r, p in newest.items())
         if not advanced or now_ms - self._begin_ms < WINDOW_MS:
             return ()
         times = {r: _per_step(self._begin[r], p) for r, p in newest.items()}
-        self._begin, self._begin_ms = newest, now_ms
+        self._begin = newest
+        self._begin_ms = now_ms
         if self._skips_window:
             self._skips_window = False
             return ()
@@ -167,7 +173,10 @@ class StragglerJudge:
         if all(are_level):
             self._level_step_us = step_us
         waits = median(t.waiting for t in times.values()) >= _least(median(t.work for t in times.values()))
-        links = slow_links(round_trips_us, self.slowdown) if round_trips_us and waits else {}
+        if round_trips_us and waits:
+            links = slow_links(round_trips_us, self.slowdown)
+        else:
+            links = {}
         return (*self._judge_links(links, paces, now_ms), *self._verdicts(nodes, now_ms))
 
     def _judge_stage(self, times: Mapping[int, _Times], step_us: float) -> bool:
@@ -183,7 +192,9 @@ class StragglerJudge:
         for rank, mine in sorted(times.items()):
             track = self._tracks.setdefault(rank, _Track())
             usual, usual_busy, usual_data = (column[rank] for column in columns)
-            track.work_us, track.usual_us, track.equals = mine.work, usual, len(times) - 1
+            track.work_us = mine.work
+            track.usual_us = usual
+            track.equals = len(times) - 1
             is_late = mine.work - usual >= _least(usual)
             is_level = is_level and not is_late
             excess: dict[SlowCause, float] = {}
@@ -209,7 +220,8 @@ class StragglerJudge:
                 continue
             track.streak += 1
             if track.streak >= self.windows and track.may_report(now_ms):
-                track.reported_ms, track.recovered = now_ms, False
+                track.reported_ms = now_ms
+                track.recovered = False
                 trips_us, usual_us = links[node_id]
                 trips = ", ".join(f"{us / 1000:.1f} ms with {other}" for other, us in sorted(trips_us.items()))
                 detail = (
@@ -226,7 +238,8 @@ class StragglerJudge:
         self, mine: _Times, peers: Sequence[_Times], usual_us: float, step_us: float
     ) -> dict[SlowCause, float]:
         """Return the extra time of a late rank with a GPU, by cause; nothing if it is not slow."""
-        phases, usual_kernels = range(len(WORK_PHASES)), median(peer.kernels for peer in peers)
+        phases = range(len(WORK_PHASES))
+        usual_kernels = median(peer.kernels for peer in peers)
         kernels = max(0.0, mine.kernels - usual_kernels)
         host = [median(_extra_on_host(mine, peer, at) for peer in peers) for at in phases]
         felt = [min(host[at], max(0.0, median(mine.stream[at] - peer.stream[at] for peer in peers))) for at in phases]
@@ -257,16 +270,24 @@ class StragglerJudge:
             verdicts += [self._slow(node_id, None, on_node)] if is_node else [self._slow(node_id, r, [r]) for r in mine]
             for rank in on_node if is_node else mine:
                 track = self._tracks[rank]
-                track.reported_ms, track.recovered = now_ms, False
+                track.reported_ms = now_ms
+                track.recovered = False
         return tuple(sorted(verdicts, key=lambda s: (-1 if s.rank is None else s.rank, s.node_id)))
 
     def _slow(self, node_id: str, rank: int | None, ranks: list[int]) -> FoundStraggler:
         tracks = [self._tracks[r] for r in ranks]
-        work, usual = median(t.work_us for t in tracks), median(t.usual_us for t in tracks)
+        work = median(t.work_us for t in tracks)
+        usual = median(t.usual_us for t in tracks)
         cause = tracks[0].cause
-        name = f"rank {rank} on {node_id}" if rank is not None else f"each of the {len(ranks)} ranks of node {node_id}"
+        if rank is not None:
+            name = f"rank {rank} on {node_id}"
+        else:
+            name = f"each of the {len(ranks)} ranks of node {node_id}"
         times = f", {work / usual:.1f} times as long" if usual > 0 else ""
-        others = "the others" if tracks[0].equals == len(self._last) - 1 else "the others of the same stage"
+        if tracks[0].equals == len(self._last) - 1:
+            others = "the others"
+        else:
+            others = "the others of the same stage"
         detail = (
             f"{name} works {work / 1000:.1f} ms per step, {others} {usual / 1000:.1f} ms{times}, "
             f"in {counted(min(t.streak for t in tracks), 'window')} in a row; "
@@ -311,11 +332,13 @@ def _per_step(before: RankPace, now: RankPace) -> _Times:
         return [(b - a) / (now.steps - before.steps) for a, b in zip(first, second, strict=True)]
 
     busy, data, waiting = spent(*((p.busy_us, p.input_us, p.waiting_us) for p in (before, now)))
-    was, device = before.device, now.device
+    was = before.device
+    device = now.device
     if was is None or device is None:
         return _Times(busy + data, busy, data, waiting)
     (kernels,) = spent([was.kernels_us], [device.kernels_us])
-    stream, host = spent(was.stream_us, device.stream_us), spent(was.host_us, device.host_us)
+    stream = spent(was.stream_us, device.stream_us)
+    host = spent(was.host_us, device.host_us)
     return _Times(busy + data, busy, data, waiting, kernels, stream, host, spent(was.held_us, device.held_us))
 
 
@@ -331,7 +354,8 @@ def equals(partners: Mapping[int, Sequence[int]]) -> list[list[int]]:
             linked[other].add(rank)
     stages: dict[tuple[int, int], list[int]] = {}
     for first in sorted(linked):
-        pipeline, found = [], [first]
+        pipeline = []
+        found = [first]
         while found:
             if (rank := found.pop()) in linked:
                 pipeline.append(rank)

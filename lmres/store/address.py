@@ -10,7 +10,9 @@ DEFAULT_PREFIX = "/lmres"
 
 def joined(host: str, port: int) -> str:
     """Return ``host:port`` as a URL has it."""
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+    if ":" in host:
+        return f"[{host}]:{port}"
+    return f"{host}:{port}"
 
 
 class EtcdAccess(msgspec.Struct, frozen=True, kw_only=True):

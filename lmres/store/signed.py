@@ -38,10 +38,13 @@ class Signer:
         return self._secret.digest(b"record", key.encode(), value.encode()).hex()
 
     def _signed(self, op: Op) -> Op:
-        return replace(op, value=self._digest(op.key, op.value) + op.value) if isinstance(op, Put) else op
+        if isinstance(op, Put):
+            return replace(op, value=self._digest(op.key, op.value) + op.value)
+        return op
 
     def _checked(self, entry: StoreEntry) -> StoreEntry:
-        digest, value = entry.value[:DIGEST_CHARS], entry.value[DIGEST_CHARS:]
+        digest = entry.value[:DIGEST_CHARS]
+        value = entry.value[DIGEST_CHARS:]
         is_ours = hmac.compare_digest(digest.encode(), self._digest(entry.key, value).encode())
         if not is_ours and not self._has_reported:  # there may be any number
             self._has_reported = True

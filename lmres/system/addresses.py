@@ -50,7 +50,8 @@ def default_node_id() -> str:
 
     Both are needed: containers of one image may share the machine id, and carelessly installed hosts the name.
     """
-    host, given = socket.gethostname(), os.environ.get(MACHINE_ID_VARIABLE)
+    host = socket.gethostname()
+    given = os.environ.get(MACHINE_ID_VARIABLE)
     if given:
         path = Path(os.path.expanduser(given))  # noqa: PTH111 - pathlib raises for an unknown user
         machine = _first_line(path) if os.path.isfile(path) else ""  # noqa: PTH113
@@ -72,7 +73,9 @@ def boot_name() -> str:
     one of them."""
     boot_id = _first_line(Path("/proc/sys/kernel/random/boot_id"))
     try:
-        return f"{boot_id}/{Path('/proc/self/ns/pid').readlink()}" if boot_id else ""
+        if not boot_id:
+            return ""
+        return f"{boot_id}/{Path('/proc/self/ns/pid').readlink()}"
     except OSError:
         return ""
 
@@ -90,7 +93,10 @@ def parse_address(text: str) -> IpAddress | None:
         address = ipaddress.ip_address(text.strip("[]").split("%", 1)[0])
     except ValueError:
         return None
-    mapped = address.ipv4_mapped if isinstance(address, ipaddress.IPv6Address) else None
+    if isinstance(address, ipaddress.IPv6Address):
+        mapped = address.ipv4_mapped
+    else:
+        mapped = None
     return mapped or address
 
 
@@ -166,7 +172,8 @@ def gloo_interface(address: str) -> str | None:
     gloo listens at the first address of the host's name, or on loopback if there is none. Other hosts can not reach it
     there if that is a loopback address.
     """
-    named, wanted = current_addresses(socket.gethostname()), current_addresses(address)
+    named = current_addresses(socket.gethostname())
+    wanted = current_addresses(address)
     if (named and not is_loopback(named[0])) or all(map(is_loopback, wanted)):
         return None
     found = (name for name, entries in psutil.net_if_addrs().items() for e in entries if _plain(e.address) in wanted)
@@ -211,7 +218,9 @@ def advertised_address(*, local_addr: str | None, endpoint_host: str, connected_
     if endpoint is not None and endpoint.is_loopback:
         return str(endpoint)
     if means_loopback(endpoint_host):
-        return str(connected) if connected is not None and connected.is_loopback else "127.0.0.1"
+        if connected is not None and connected.is_loopback:
+            return str(connected)
+        return "127.0.0.1"
     if connected is None:
         raise ConfigError(f"found {connected_address!r} as this host's address, not a numeric one; give --local-addr")
     if not connected.is_loopback:
@@ -244,7 +253,9 @@ def _chosen(local_addr: str) -> str | None:
         ) from error
     if not found:
         raise ConfigError(f"--local-addr: found {local_addr!r}, which has no address; give a numeric address")
-    return local_addr if means_loopback(local_addr) or not is_loopback(found[0]) else None
+    if means_loopback(local_addr) or not is_loopback(found[0]):
+        return local_addr
+    return None
 
 
 def is_reverse_name(name: str) -> bool:

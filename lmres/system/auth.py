@@ -9,7 +9,8 @@ from pathlib import Path
 
 from lmres.errors import ConfigError
 
-LEAST_BYTES, MOST_BYTES = 16, 4096
+LEAST_BYTES = 16
+MOST_BYTES = 4096
 NO_SECRET = "every process that reaches the ports of the run can join it, stop it, and read or replace its state"
 MAKE_SECRET = "run lmres secret FILE, copy the file to every host, and add secret_file=FILE to --rdzv-conf"
 
@@ -34,7 +35,10 @@ def read_secret(path: str | None) -> Secret | None:
         with open(path, "rb") as file:
             mode = os.fstat(file.fileno()).st_mode
             # Kubernetes gives a Secret to the pod's fsGroup, on a mount on which no mode can be changed.
-            allowed = stat.S_IRGRP if os.fstatvfs(file.fileno()).f_flag & os.ST_RDONLY else 0
+            if os.fstatvfs(file.fileno()).f_flag & os.ST_RDONLY:
+                allowed = stat.S_IRGRP
+            else:
+                allowed = 0
             key = file.read(MOST_BYTES + 1).strip()
     except OSError as error:
         raise ConfigError(f"secret_file: {path} can not be read: {error.strerror or error}") from error

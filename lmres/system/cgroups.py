@@ -82,9 +82,11 @@ def groups(controller: str, membership: Path = MEMBERSHIP, root: Path = ROOT) ->
         hierarchy, _, rest = line.partition(":")
         controllers, _, path = rest.partition(":")
         if hierarchy == "0" and not controllers:
-            base, version = root, 2
+            base = root
+            version = 2
         elif controller in controllers.split(","):
-            base, version = root / controller, 1
+            base = root / controller
+            version = 1
             if not base.is_dir():
                 base = root / controllers
         else:

@@ -49,7 +49,9 @@ def store_ends_with_agent(environ: Mapping[str, str] = os.environ) -> bool:
     given = environ.get(STORE_VARIABLE, "")
     if given not in ("", "0", "1"):
         raise ConfigError(f"{STORE_VARIABLE}: found {given!r}, expected 1 or 0; unset it to let the agent find out")
-    return given == "1" if given else is_main_process(psutil.Process())
+    if given:
+        return given == "1"
+    return is_main_process(psutil.Process())
 
 
 def leave_code(environ: Mapping[str, str] = os.environ) -> int:

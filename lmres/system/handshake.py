@@ -68,7 +68,9 @@ class Handshake:
     """One end. Send ``take_output()`` at first and after each ``feed``, also one that raises, until ``is_done``."""
 
     def __init__(self, protocol: WireProtocol, secret: Secret | None, *, listens: bool) -> None:
-        self._protocol, self._secret, self._listens = protocol, secret, listens
+        self._protocol = protocol
+        self._secret = secret
+        self._listens = listens
         self._nonce = _ZEROS if secret is None else os.urandom(_FIELD_BYTES)
         self._hello = protocol.preamble + self._nonce
         self._output = b"" if listens else self._hello
@@ -91,7 +93,8 @@ class Handshake:
         if not data:
             raise ConnectionError("the other end closed the connection during the handshake")
         while data and self.missing:
-            piece, data = data[: self.missing], data[self.missing :]
+            piece = data[: self.missing]
+            data = data[self.missing :]
             self._received += piece
             if not self._expected:
                 self._check_preamble()
@@ -104,7 +107,8 @@ class Handshake:
         return data
 
     def _read_hello(self) -> None:
-        theirs, self._received = self._received[-_FIELD_BYTES:], b""
+        theirs = self._received[-_FIELD_BYTES:]
+        self._received = b""
         if self._listens:
             self._output += self._hello
         if (self._secret is None) != (theirs == _ZEROS):
@@ -122,7 +126,8 @@ class Handshake:
 
     def _check_preamble(self) -> None:
         """Refuse a foreign service at its first wrong byte, since it may send no more."""
-        protocol, magic = self._protocol, self._protocol.magic
+        protocol = self._protocol
+        magic = self._protocol.magic
         found = self._received[: len(protocol.preamble)]
         if protocol.preamble.startswith(found) or (found.startswith(magic) and len(found) < len(protocol.preamble)):
             return
@@ -157,7 +162,8 @@ def shake_hands(
 ) -> None:
     """Do the handshake on a blocking socket within ``timeout_s``, also if the bytes arrive one by one. Raises
     NotTrusted, TimeoutError, or another OSError."""
-    before, end_s = sock.gettimeout(), time.monotonic() + timeout_s
+    before = sock.gettimeout()
+    end_s = time.monotonic() + timeout_s
     handshake = Handshake(protocol, secret, listens=listens)
     try:
         while True:

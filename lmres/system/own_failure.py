@@ -69,7 +69,8 @@ def as_own(error: BaseException) -> LmresError:
 
 
 def _judge(error: BaseException) -> LmresError | None:
-    trace, entry = None, error.__traceback__
+    trace = None
+    entry = error.__traceback__
     while entry is not None:
         if entry.tb_frame.f_code.co_name != "__getattr__":  # for a missing attribute, the frame that has asked counts
             trace = entry

@@ -27,7 +27,8 @@ class Silence:
 
     def heard(self, now_ms: int) -> None:
         """Note a sign of the peer."""
-        self.looked_ms, self.silent_ms = now_ms, 0
+        self.looked_ms = now_ms
+        self.silent_ms = 0
 
     def is_over(self, now_ms: int) -> bool:
         """Look at the clock, and return whether the peer has been silent for the limit. That lasts until ``heard``."""

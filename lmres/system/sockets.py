@@ -83,7 +83,9 @@ class Connection:
     def local_address(self) -> str | None:
         """Return this host's address on the connection, or None if there is none."""
         try:
-            return None if self._sock is None else str(self._sock.getsockname()[0])
+            if self._sock is None:
+                return None
+            return str(self._sock.getsockname()[0])
         except OSError:
             return None
 
@@ -220,7 +222,8 @@ def connect_any(
 def reached(endpoints: Sequence[tuple[str, int]], timeout_ms: int) -> list[bool]:
     """Return for each endpoint whether its host answers in time. Its kernel does so also if no process listens there,
     or if the process is frozen."""
-    deadline, never = Deadline(timeout_ms), threading.Event()
+    deadline = Deadline(timeout_ms)
+    never = threading.Event()
 
     def call(host: str, port: int) -> None:
         with contextlib.suppress(StoreRefused):

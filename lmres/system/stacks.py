@@ -17,5 +17,8 @@ def program_frame(lines: Sequence[str]) -> str | None:
 
 def innermost(lines: Sequence[str], most: int) -> tuple[str, ...]:
     """Return the last ``most`` lines, at least 3. The program's frame takes the first place if it is not among them."""
-    last, frame = tuple(lines[-most:]), program_frame(lines)
-    return last if frame is None or frame in last else (frame, "...", *last[2:])
+    last = tuple(lines[-most:])
+    frame = program_frame(lines)
+    if frame is None or frame in last:
+        return last
+    return (frame, "...", *last[2:])

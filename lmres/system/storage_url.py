@@ -70,11 +70,15 @@ def cleaned(text: str) -> str | None:
         if near := _MISTYPED.match(text):
             raise ValueError(f"write {near[1].lower()}://BUCKET/FOLDER for a bucket, or begin a folder with ./")
         return None
-    scheme, service = found[2].lower(), SERVICES.get(found[2].lower())
+    scheme = found[2].lower()
+    service = SERVICES.get(found[2].lower())
     if scheme in _UNFIT:
         raise ValueError(_UNFIT[scheme])
     if may_be_secret(text):
-        where = service.login if service else f"the configuration of fsspec (FSSPEC_{scheme.upper()}_PASSWORD)"
+        if service:
+            where = service.login
+        else:
+            where = f"the configuration of fsspec (FSSPEC_{scheme.upper()}_PASSWORD)"
         raise ValueError(f"a URL must have no password, token or query, since it is logged; give the login by {where}")
     if found[1]:
         raise ValueError(f"a chained URL is not supported; leave out {found[1]}")

@@ -17,7 +17,8 @@ class TimeLimit:
     """Begins now. It runs only while a thread calls ``is_over`` about every ``turn_s`` or more often."""
 
     def __init__(self, limit_s: float, turn_s: float = TURN_S) -> None:
-        self.limit_s, self._turn_s = limit_s, turn_s
+        self.limit_s = limit_s
+        self._turn_s = turn_s
         self._silence = Silence(limit_ms=limit_s * 1000, turn_ms=round(turn_s * 1000), looked_ms=_now_ms())
 
     def restart(self) -> None:

@@ -18,7 +18,9 @@ def describe(error: BaseException) -> str:
 def lack_of_torch(error: BaseException) -> str:
     """Return a message if the error says that torch lacks a name; otherwise an empty text."""
     name = _missing_name(error)
-    return unsupported(f"has no {name}, which lmres needs") if name else ""
+    if not name:
+        return ""
+    return unsupported(f"has no {name}, which lmres needs")
 
 
 def unsupported(difference: str) -> str:
@@ -38,13 +40,19 @@ def is_of_torch(module: object) -> bool:
 def _missing_name(error: BaseException) -> str:
     if isinstance(error, ImportError) and is_of_torch(error.name):
         words = str(error).split("'")
-        return f"{error.name}.{words[1]}" if words[0] == "cannot import name " else str(error.name)
+        if words[0] == "cannot import name ":
+            return f"{error.name}.{words[1]}"
+        return str(error.name)
     if not isinstance(error, AttributeError) or not error.name:
         return ""
     owner = error.obj
     if isinstance(owner, ModuleType):
-        return f"{owner.__name__}.{error.name}" if is_of_torch(owner.__name__) else ""
+        if is_of_torch(owner.__name__):
+            return f"{owner.__name__}.{error.name}"
+        return ""
     kinds = (owner if isinstance(owner, type) else type(owner)).__mro__
     kind = next((each for each in kinds if is_of_torch(each.__module__)), None)
     # A public name that an object lacks says more about the object than about torch.
-    return f"{kind.__module__}.{kind.__qualname__}.{error.name}" if kind and error.name.startswith("_") else ""
+    if kind and error.name.startswith("_"):
+        return f"{kind.__module__}.{kind.__qualname__}.{error.name}"
+    return ""

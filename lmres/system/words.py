@@ -12,10 +12,14 @@ def first_few(things: Iterable[object], most: int = 8) -> str:
     """Return "a, b and 3 more", or "none"."""
     texts = list(map(str, things))
     shown = ", ".join(texts[:most]) or "none"
-    return f"{shown} and {len(texts) - most} more" if len(texts) > most else shown
+    if len(texts) > most:
+        return f"{shown} and {len(texts) - most} more"
+    return shown
 
 
 def steps_text(stretches: Iterable[Sequence[int]]) -> str:
     """Return "step 7" or "steps 7, 20-29" for pairs of a first and a last step."""
     texts = [str(first) if first == last else f"{first}-{last}" for first, last in stretches]
-    return f"step {texts[0]}" if len(texts) == 1 and texts[0].isdigit() else f"steps {first_few(texts)}"
+    if len(texts) == 1 and texts[0].isdigit():
+        return f"step {texts[0]}"
+    return f"steps {first_few(texts)}"

@@ -116,7 +116,8 @@ def build(
     tensorboard.install(engine)
     Trackers(engine)
     contents = ProgramContents(engine, Passes(engine), rng.pack(rng.get_rng()))
-    saves, hashes = OwnCheckpoints(engine, report, settings.job_began_s), StepHashes(vault.step_hashes)
+    saves = OwnCheckpoints(engine, report, settings.job_began_s)
+    hashes = StepHashes(vault.step_hashes)
     if settings.check_identity and (ranks.own() == 0 or settings.is_of_replica):
         contents.inputs.watch()
         saves.before_each_load.append(contents.inputs.note_load)

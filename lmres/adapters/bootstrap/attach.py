@@ -40,7 +40,8 @@ def attach_worker(numbers: str | None) -> None:
 
 def attach(numbers: str | None) -> None:
     """Connect to the agent, and install the rest when torch is imported. Raises as ``connect`` does."""
-    pid, given = os.getpid(), os.environ.pop(ATTACH_VARIABLE, None)
+    pid = os.getpid()
+    given = os.environ.pop(ATTACH_VARIABLE, None)
     own = _connect(numbers) if numbers is not None else None
     if own is not None:
         put_first(own.import_order)

@@ -67,19 +67,23 @@ def _crashed(session: WorkerSession, previous: ExceptHook, value: BaseException,
     import contextlib
 
     session.note_crash()  # a user's hook may call an older hook of ours
-    monotonic_ms, dist = time.monotonic_ns() // 1_000_000, sys.modules.get("torch.distributed")
+    monotonic_ms = time.monotonic_ns() // 1_000_000
+    dist = sys.modules.get("torch.distributed")
     is_early = session.may_be_helper and not (dist is not None and dist.is_available() and dist.is_initialized())
     with contextlib.suppress(Exception):
         if session.attachment is not None:
             session.attachment.settle(is_program_error=_is_program_error(value))
-    error, leave = value, None
+    error = value
+    leave = None
     if isinstance(value, OSError) and value.filename == os.environ.get(ERROR_FILE_VARIABLE, ""):
         error = value.__context__ or value  # torch's ``@record`` raises another exception if its folder was removed
     with contextlib.suppress(Exception):
         from lmres.system.own_failure import failure_of_lmres
 
         if (ours := failure_of_lmres(error) or _failure_of_resume(session, error)) is not None:
-            error, value, trace = ours, ours, None
+            error = ours
+            value = ours
+            trace = None
     with contextlib.suppress(Exception):
         _report(session, error, monotonic_ms, is_early=is_early)
     try:
@@ -106,7 +110,10 @@ def _crashed(session: WorkerSession, previous: ExceptHook, value: BaseException,
 def _failure_of_resume(session: WorkerSession, error: BaseException) -> Exception | None:
     from lmres.system.own_failure import failure_of_resume
 
-    engine = session.attachment.engine if session.attachment is not None else None
+    if session.attachment is not None:
+        engine = session.attachment.engine
+    else:
+        engine = None
     is_internal = type(error).__module__.startswith("lmres.adapters.resume.")
     if engine is None or not engine.resume_step or not (is_internal or _is_program_error(error)):
         return None
@@ -139,7 +146,8 @@ def _print_collected() -> None:
 
 def _report(session: WorkerSession, error: BaseException, monotonic_ms: int, *, is_early: bool) -> None:
     """Tell the agent. Write the file of torch's ``record_exception``, but atomically: torch fails on half of one."""
-    kind, path = type(error), os.environ.get(ERROR_FILE_VARIABLE)
+    kind = type(error)
+    path = os.environ.get(ERROR_FILE_VARIABLE)
     try:
         import traceback
 
@@ -169,11 +177,14 @@ def _with_outage(text: str, error: BaseException) -> str:
     for _ in range(MAX_CAUSES):
         if cause is None:
             break
-        name, said = type(cause).__name__, _text(cause)
+        name = type(cause).__name__
+        said = _text(cause)
         if is_outage(name, said):
             is_told = cause is error and len(text) <= MESSAGE_CHARS
             last = said.strip().rpartition("\n")[2][:LINE_CHARS]  # a data loader quotes a whole traceback
-            return text if is_told else f"{text[: MESSAGE_CHARS // 2]}\nCaused by {name}: {last}"
+            if is_told:
+                return text
+            return f"{text[: MESSAGE_CHARS // 2]}\nCaused by {name}: {last}"
         cause = cause.__cause__ or (None if cause.__suppress_context__ else cause.__context__)
     return text
 
@@ -219,4 +230,6 @@ def report(step: int, monotonic_ms: int, type_name: str, text: str, trace: str, 
     lines = tuple(line[:LINE_CHARS] for line in innermost(trace.splitlines(), LAST_LINES))
     message = Crashed(type_name, text, lines, step, monotonic_ms, is_early)
     is_short = len(message.encode()) <= LINE_BYTES
-    return message if is_short else Crashed(type_name, text, (), step, monotonic_ms, is_early)
+    if is_short:
+        return message
+    return Crashed(type_name, text, (), step, monotonic_ms, is_early)

@@ -113,11 +113,15 @@ def _report_model(session: WorkerSession) -> None:
 def _protect(text: str, session: WorkerSession, counter: StepCounter) -> None:
     """Attach to the vault. Does not raise: at step 0 the program can run without protection. A worker that must
     continue from a later step would silently start again, so it reports the reason and waits like a crashed worker."""
-    report, resume_step = Reporter(session), 0
+    report = Reporter(session)
+    resume_step = 0
 
     def fail(error: Exception) -> None:
         may_be_helper = session.may_be_helper and not session.attachment.engine.attempts
-        advice = f". If {sys.argv[0]} does not train, start it with LMRES_ATTACH=0" if may_be_helper else ""
+        if may_be_helper:
+            advice = f". If {sys.argv[0]} does not train, start it with LMRES_ATTACH=0"
+        else:
+            advice = ""
         crash.end_worker(session, f"lmres.errors.{type(error).__name__}", f"{error}{advice}")
 
     def stop_protection() -> None:
@@ -134,7 +138,10 @@ def _protect(text: str, session: WorkerSession, counter: StepCounter) -> None:
             return
         from lmres.adapters.bootstrap.assemble import build
 
-        rank = os.environ.get("RANK", "0") if ALONE_VARIABLE in os.environ else os.environ["RANK"]
+        if ALONE_VARIABLE in os.environ:
+            rank = os.environ.get("RANK", "0")
+        else:
+            rank = os.environ["RANK"]
         vault, restored = open_vault(settings, int(rank), report, own_first=True)
         aside = stop_protection if settings.hands_off else None
         session.protect_with(build(settings, vault, restored, report, counter.reached, on_failure=fail, on_aside=aside))
@@ -155,7 +162,10 @@ def open_vault(
     from lmres.gemini.client.worker import WorkerVault
 
     vault = WorkerVault.connect(settings.vault, rank=rank, generation=settings.generation, run_id=settings.run_id)
-    restored = vault.await_restore(RESTORE_S, reporter.alive, own_first=own_first) if settings.resume_step else None
+    if settings.resume_step:
+        restored = vault.await_restore(RESTORE_S, reporter.alive, own_first=own_first)
+    else:
+        restored = None
     if settings.resume_step and (restored is None or restored.step != settings.resume_step):
         available = f"step {restored.step}" if restored is not None else "no state"
         raise StateError(f"the vault has {available} for rank {rank}, but the plan needs step {settings.resume_step}")

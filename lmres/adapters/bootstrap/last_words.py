@@ -33,7 +33,8 @@ def keep_stderr() -> int:
     """Return the descriptor of the buffer, which stays open. Raises OSError."""
     descriptor = linux.memfd_create(ABORT_BUFFER)
     os.ftruncate(descriptor, ABORT_BUFFER_BYTES)
-    buffer, stream = _map(descriptor, ABORT_BUFFER_BYTES), c_void_p.in_dll(_libc, "stderr")
+    buffer = _map(descriptor, ABORT_BUFFER_BYTES)
+    stream = c_void_p.in_dll(_libc, "stderr")
     if buffer is None or _libc.setvbuf(stream, buffer, _LINE_BUFFERED, c_size_t(ABORT_BUFFER_BYTES)) != 0:
         os.close(descriptor)
         raise OSError(ctypes.get_errno(), "the standard error of compiled code cannot be given a buffer")

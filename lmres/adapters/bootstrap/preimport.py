@@ -137,7 +137,8 @@ class Warmed:
             raise CannotStartWarm("an import changed the working directory")
 
     def _give(self, entry: str) -> None:
-        name, (_, has_value, digits) = variable_of(entry), entry.partition(":")
+        name = variable_of(entry)
+        (_, has_value, digits) = entry.partition(":")
         self._environ.ranks.discard(name)
         if has_value and name not in self.changed:
             value = None if entry.endswith("=:") else os.fsdecode(bytes.fromhex(digits))
@@ -153,7 +154,8 @@ class Warmed:
         return [each for each in self._given if each[1] in self._environ.first or each[1].startswith(READ_BY_LIBRARIES)]
 
     def _import(self, name: str) -> None:
-        self._environ.importing, known = name, len(self._order.entries)
+        self._environ.importing = name
+        known = len(self._order.entries)
         try:
             importlib.import_module(name)
         except CannotStartWarm:

@@ -37,7 +37,9 @@ def on_device(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
 
 def text(host: str, fetched: Sequence[torch.Tensor]) -> str:
     """Return the checksum of a whole part, from ``on_host`` and the fetched results of ``on_device``."""
-    return xxhash.xxh3_128_hexdigest(b"".join([host.encode(), *map(as_bytes, fetched)])) if fetched else host
+    if fetched:
+        return xxhash.xxh3_128_hexdigest(b"".join([host.encode(), *map(as_bytes, fetched)]))
+    return host
 
 
 def _number(tensor: torch.Tensor) -> torch.Tensor:
@@ -45,7 +47,8 @@ def _number(tensor: torch.Tensor) -> torch.Tensor:
     values = values.permute(sorted(range(values.dim()), key=values.stride, reverse=True)).reshape(-1)
     width = 1 << math.isqrt(values.numel()).bit_length()
     rows = values.numel() // width
-    table, rest = values[: rows * width].view(rows, width), values[rows * width :]
+    table = values[: rows * width].view(rows, width)
+    rest = values[rows * width :]
     sums = torch.cat([table.sum(0, dtype=values.dtype), table.sum(1, dtype=values.dtype), rest]).long()
     sums.add_(torch.arange(1, len(sums) + 1, device=sums.device), alpha=_ODD[0])
     low = torch.full((), _LOW_HALF, dtype=torch.int64, device=sums.device)

@@ -73,7 +73,8 @@ class Collector:
             with quiet():
                 fixed = self._fixed  # ``forget`` may be called at any moment
                 if fixed is None or not fixed.holders.are_unchanged(state):
-                    fixed = self._fixed = None
+                    fixed = None
+                    self._fixed = None
                     fixed = _Fixed(state)
                     # A weak reference to a parameter would keep ``Module.to`` from swapping it.
                     on_device = (tensor for tensor, source in fixed.holders.sources if source.is_cuda)
@@ -133,8 +134,12 @@ class _Items:
         source = first_part(tensor, where)
         self.sources.append((tensor, source))
         part = core(source)
-        shape, stride = part.shape, part.stride()
-        memory = (part.data_ptr(), shape, stride, part.dtype, part.device) if part.numel() else None
+        shape = part.shape
+        stride = part.stride()
+        if part.numel():
+            memory = (part.data_ptr(), shape, stride, part.dtype, part.device)
+        else:
+            memory = None
         if (known := self._by_memory.get(memory)) is not None:
             return known
         while name in self._names:
@@ -257,7 +262,8 @@ class _Fixed:
         return self._by_parameter[id(tensor)]
 
     def _root(self, index: int, root: torch.nn.Module, shards: dict[int, torch.Tensor]) -> Json:
-        parameters, buffers = [], []
+        parameters = []
+        buffers = []
         its_parameters, its_buffers = program.named_tensors(root, shards)
         for name, tensor in its_parameters.items():
             item = self._parameter(f"r{index}.p.{name}", tensor, f"parameter '{name}' of root {index}")
@@ -277,7 +283,8 @@ class _Fixed:
         """Return the optimizer state that has only tensors. State with numbers in it is collected each time."""
         where = _name_of(index, optimizer)
         fixed: list[Json] = []
-        changing, known = [], set()
+        changing = []
+        known = set()
         for group, position, tensor in _stepped(optimizer):
             values = optimizer.state.get(tensor)
             known.add(id(tensor))
@@ -362,7 +369,8 @@ class _Changing:
         meta["extra"] = state.extra
         meta["rng"] = self._rng()
         meta["changing_items"] = self._shared.notes | self._own.notes
-        shared, own = fixed.items + tuple(self._shared.items), (*fixed.buffers.items, *self._own.items)
+        shared = fixed.items + tuple(self._shared.items)
+        own = (*fixed.buffers.items, *self._own.items)
         return CollectedState(meta=meta, shared=shared, own=own)
 
     def _settings(self, index: int, optimizer: torch.optim.Optimizer) -> Json:

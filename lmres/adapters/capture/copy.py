@@ -39,7 +39,8 @@ from lmres.adapters.capture.tensors import bits, is_finite, quiet
 from lmres.adapters.runtime import graphs
 from lmres.errors import CaptureError
 
-FULL_CHECK_EVERY, FULL_CHECK_S = 64, 3600.0
+FULL_CHECK_EVERY = 64
+FULL_CHECK_S = 3600.0
 MAX_MEMORIES = 8
 """Of so many memories the tensors are kept."""
 MAX_MASK_BYTES = 16 << 20
@@ -74,7 +75,8 @@ class Copier:
 
     def __init__(self, *, blocking: bool = False) -> None:
         self.blocking = blocking
-        self._copies, self._checked_s = 0, 0.0
+        self._copies = 0
+        self._checked_s = 0.0
         self._views: _Views = {}
         # One for each device. The class is looked up late, because a program may replace it after this.
         self._stream = functools.cache(lambda device: torch.cuda.Stream(device))  # noqa: PLW0108
@@ -108,7 +110,8 @@ class Copier:
             )
         is_due = self._copies % FULL_CHECK_EVERY == 0 or began >= self._checked_s + FULL_CHECK_S
         full_check = is_due and not self.blocking
-        self._copies, self._checked_s = self._copies + 1, began if is_due else self._checked_s
+        self._copies = self._copies + 1
+        self._checked_s = began if is_due else self._checked_s
         duties = Duties(
             stores_shared=stores_shared, checksum=wants_checksum or not stores_shared, full_check=full_check
         )
@@ -151,7 +154,8 @@ class Copier:
 
     def _pinned(self, device: torch.device, *memories: memoryview) -> Pins:
         if self._pins is None:
-            self._pins, self._kept = Pins(device), ()
+            self._pins = Pins(device)
+            self._kept = ()
             graphs.before.append(self._wait_for_threads)
         self._pins.add(memories)
         return self._pins
@@ -192,7 +196,8 @@ class Copier:
         typed: dict[torch.dtype, torch.Tensor] = {}
         views = []
         for tensor, at in zip(tensors, offsets, strict=True):
-            dtype, size = tensor.dtype, tensor.element_size()
+            dtype = tensor.dtype
+            size = tensor.element_size()
             if dtype not in typed:
                 typed[dtype] = flat[: flat.numel() // size * size].view(dtype)
             views.append(typed[dtype].as_strided(tensor.shape, contiguous(tensor.shape), at // size))
@@ -238,7 +243,8 @@ def _by_device(copies: Iterable[ItemCopy]) -> tuple[list[ItemCopy], dict[torch.d
 
 
 def contiguous(shape: Sequence[int]) -> tuple[int, ...]:
-    strides, step = [], 1
+    strides = []
+    step = 1
     for size in reversed(shape):
         strides.append(step)
         step *= max(size, 1)
@@ -268,9 +274,11 @@ class PendingCopy:
         self._thread: Future[None] | None = None
         self._hurry = threading.Event()
         self._error: BaseException | None = None
-        self._finite = self._all_finite = True
+        self._finite = True
+        self._all_finite = True
         self._torn: str | None = None
-        self.blocking_s = self._beside_s = 0.0
+        self.blocking_s = 0.0
+        self._beside_s = 0.0
         self.finished = False
 
     def launch(self) -> None:
@@ -394,7 +402,9 @@ class PendingCopy:
             return f"a tensor {UNTRACKED}"
         if self._duties.full_check and self._error is None:  # a change may have been undone again
             if not self._duties.stores_shared:
-                return "" if self._checksum == self._values_at_start else f"a tensor {UNTRACKED}"
+                if self._checksum == self._values_at_start:
+                    return ""
+                return f"a tensor {UNTRACKED}"
             for item, view in self._here:
                 if not torch.equal(bits(item.tensor), bits(view)):
                     return f"'{item.name}' {UNTRACKED}"

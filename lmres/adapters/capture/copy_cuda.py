@@ -62,8 +62,10 @@ class DeviceCopy:
         self, stream: cuda.Stream, pins: Pins, *, own: Sequence[ItemCopy], shared: Sequence[ItemCopy], duties: Duties
     ) -> None:
         """Queue the copies of the own part. ``stream``: the separate one."""
-        self._stream, self._device = stream, stream.device
-        self._pins, self._duties = pins, duties
+        self._stream = stream
+        self._device = stream.device
+        self._pins = pins
+        self._duties = duties
         self._views = [view for _, view in shared] if duties.stores_shared else []
         self._sources = [item.tensor.detach() for item, _ in shared]  # they keep the memory if ``.data`` is replaced
         self._is_parameter = [item.parameter for item, _ in shared]
@@ -142,7 +144,8 @@ class DeviceCopy:
         )
 
     def _await_stream(self, hurry: threading.Event) -> None:
-        event, end_s = self._event(), time.monotonic() + PATIENCE_S
+        event = self._event()
+        end_s = time.monotonic() + PATIENCE_S
         while not event.query() and not hurry.wait(POLL_S):
             if time.monotonic() > end_s:
                 hurry.set()

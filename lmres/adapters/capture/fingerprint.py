@@ -56,7 +56,8 @@ class Sample:
             sizes = [len(parameters), *(part.numel() for part in parts)]
             self._seed = zlib.crc32(repr([*sizes, *(beside or ())]).encode())
             # Each device gathers its own elements, and has zeros in the places of the others.
-            self._spans, end = [], 0
+            self._spans = []
+            end = 0
             for source in self._sources:
                 self._spans.append(slice(end, end + source.nbytes))
                 end += source.nbytes + -source.nbytes % ALIGNMENT
@@ -79,7 +80,9 @@ class Sample:
 
     def number(self) -> int:
         result = self.read()
-        return result if isinstance(result, int) else result.number()
+        if isinstance(result, int):
+            return result
+        return result.number()
 
     def read(self) -> int | Late:
         """Return the number, or a ``Late`` one for parameters on a device, so that the program does not wait."""
@@ -102,7 +105,8 @@ class Late:
         self._widths = widths
         self._here = [part.clone() for part in gathered if not part.is_cuda]
         self._arriving = [Arriving(part) for part in gathered if part.is_cuda]
-        self.seed, self._spans = seed, spans
+        self.seed = seed
+        self._spans = spans
 
     @property
     def is_there(self) -> bool:

@@ -87,10 +87,12 @@ def _place(
     for index in sorted(range(len(items)), key=lambda index: -items[index].tensor.element_size()):
         item = items[index]
         size = item.tensor.numel() * item.tensor.element_size()
-        name, shape = NAMES[item.tensor.dtype], list(item.tensor.shape)
+        name = NAMES[item.tensor.dtype]
+        shape = list(item.tensor.shape)
         if name not in FORMAT_NAMES:
             types[item.name] = {"dtype": name, "shape": shape}
-            name, shape = "uint8", [size]
+            name = "uint8"
+            shape = [size]
         entries[item.name] = {"dtype": FORMAT_NAMES[name], "shape": shape, "data_offsets": [at, at + size]}
         offsets[index] = at
         at += size
@@ -135,7 +137,10 @@ def read(own: memoryview, shared: memoryview, *, own_only: bool = False) -> Load
                 continue
             if end > end_of_all:
                 raise CaptureError(f"the saved state is incomplete: '{name}' ends at byte {end} of {end_of_all}")
-            part = shared_tensor[begin - border : end - border] if begin >= border else own_tensor[begin:end]
+            if begin >= border:
+                part = shared_tensor[begin - border : end - border]
+            else:
+                part = own_tensor[begin:end]
             aligned = part.clone() if part.data_ptr() % dtype.itemsize else part
             tensors[name] = aligned.view(dtype).view(shape) if part.numel() else torch.empty(shape, dtype=dtype)
         upgrade(meta, tensors)

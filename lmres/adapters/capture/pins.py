@@ -49,7 +49,8 @@ class Pins:
 
     def __init__(self, device: torch.device) -> None:
         self.refused = 0
-        self._device, self._lock = device, threading.Lock()
+        self._device = device
+        self._lock = threading.Lock()
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="lmres-pins")
         self._known: dict[Place, _Memory] = {}
 
@@ -57,7 +58,8 @@ class Pins:
         """Begin to register the memories that are new, the small ones first."""
         for memory in sorted(filter(len, memories), key=len):
             if (place := place_of(memory)) not in self._known:
-                new = self._known[place] = _Memory(memory, untried=place[0], end=sum(place), pieces=[])
+                new = _Memory(memory, untried=place[0], end=sum(place), pieces=[])
+                self._known[place] = new
                 self._thread.submit(self._register, new, new.end, time.sleep)
 
     def reach(self, views: Sequence[torch.Tensor], pause: Callable[[float], object] = lambda _: None) -> None:
@@ -81,7 +83,8 @@ class Pins:
     def _register(self, memory: _Memory, end: int, pause: Callable[[float], object]) -> None:
         while memory.untried < end:
             with self._lock:
-                start, stop = memory.untried, min(border_after(memory.untried), memory.end)
+                start = memory.untried
+                stop = min(border_after(memory.untried), memory.end)
                 if start < stop and self._register_piece(start, stop - start):
                     memory.pieces.append(start)
                 memory.untried = stop

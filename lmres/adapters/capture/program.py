@@ -44,7 +44,8 @@ def sharded_parameters(roots: Iterable[Module]) -> dict[int, torch.Tensor]:
 
 def named_tensors(root: Module, shards: Mapping[int, torch.Tensor]) -> tuple[Tensors, Tensors]:
     """Return the parameters and the buffers by name, tied ones under each. ``shards``: see ``sharded_parameters``."""
-    parameters, buffers = Tensors(), Tensors()
+    parameters = Tensors()
+    buffers = Tensors()
     for prefix, module in walk(root):
         parameters |= {prefix + key: shards.get(id(t), t) for key, t in module._parameters.items() if t is not None}
         buffers |= {prefix + key: t for key, t in module._buffers.items() if t is not None}

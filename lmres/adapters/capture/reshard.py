@@ -59,12 +59,14 @@ class Resharding:
 
         ``source`` reads the snapshots of all old ranks. ``on_progress`` is called after each read.
         """
-        self.old_count, self.count = source.copy(0).world_size, count
+        self.old_count = source.copy(0).world_size
+        self.count = count
         self.shares_donor = donor_of(rank, self.old_count) != rank
         """The donor's random numbers and data belong to another rank."""
         self._source = _Reporting(source, on_progress)
         # To check a digest means to read a whole part. That is done only for the parts whose tensors are used.
-        self._survey, self._stored = StoredStep(self._source), StoredStep(self._source)
+        self._survey = StoredStep(self._source)
+        self._stored = StoredStep(self._source)
         self._lacking: set[str] = set()
         self._notes: dict[str, ItemNote] = donor.meta["items"] | donor.meta["changing_items"]
         classes = (each["class"] for each in (*donor.meta["roots"], *donor.meta["optimizers"]))
@@ -149,7 +151,8 @@ class Resharding:
 
     def _alike_entries(self, old: int) -> dict[str, StoredItem]:
         """Return the shared entries, parameters first. Raises CaptureError unless rank 0 had the same tensors."""
-        first, entries = self._shared_entries(0), self._shared_entries(old)
+        first = self._shared_entries(0)
+        entries = self._shared_entries(old)
         items = sorted(first.keys() | entries.keys(), reverse=True)
         for item in items:
             if item not in first or item not in entries or first[item].layout != entries[item].layout:
@@ -169,7 +172,10 @@ class Resharding:
                 if len(strides) == len(sizes):
                     break
                 entry = self._survey.header(old).entries.get(item)
-                at = entry.spec["coordinate"] if entry is not None and entry.spec is not None else ()
+                if entry is not None and entry.spec is not None:
+                    at = entry.spec["coordinate"]
+                else:
+                    at = ()
                 if len(at) == len(sizes) and sum(at) == 1:
                     strides.setdefault(at.index(1), old)
             steps = tuple(strides.get(axis, 0) for axis in range(len(sizes)))
@@ -185,8 +191,10 @@ class Resharding:
     def _completed(self, donor: LoadedSnapshot) -> LoadedSnapshot:
         """Return the snapshot with the sharded items that only other ranks may have. A rank leaves out a gradient that
         is zero. In old formats it also left out a variable that never changes, as in an empty shard."""
-        meta, tensors = dict(donor.meta), dict(donor.tensors)
-        extra, notes = dict(meta["extra_tensors"]), {}
+        meta = dict(donor.meta)
+        tensors = dict(donor.tensors)
+        extra = dict(meta["extra_tensors"])
+        notes = {}
         for name, item in meta["grads"].items():
             if item is None and self._spec(name) is not None:
                 tensors[_GRADIENT + name] = torch.empty(0, dtype=tensors[name].dtype)
@@ -199,7 +207,8 @@ class Resharding:
                     if entry.spec is not None and name not in extra and item not in tensors:
                         extra[name], tensors[item] = item, torch.empty(0, dtype=entry.dtype)
                         notes[item] = {"shard": entry.spec}
-        self._lacking, self._notes = set(notes), self._notes | notes
+        self._lacking = set(notes)
+        self._notes = self._notes | notes
         meta |= {"extra_tensors": list(extra.items()), "changing_items": meta["changing_items"] | notes}
         return replace(donor, meta=meta, tensors=tensors)
 
@@ -235,12 +244,16 @@ class Resharding:
         with self._refusing():
             box = held_box(parameter.shape, spec_of(parameter))
             holders = None if box is None else self._holders(item, box)
-            return name if any(name in self._survey.header(old).entries for old in holders or ()) else None
+            if any(name in self._survey.header(old).entries for old in holders or ()):
+                return name
+            return None
 
     def part_for(self, item: str, like: torch.Tensor, *, is_near: bool) -> tuple[torch.Tensor, ShardSpec | None] | None:
         """Return what this rank holds of an item that is laid out ``like`` this tensor, with its ``spec_of``. None: the
         donor's item stays. ``is_near``: the tensor is only the item's parameter, and may have another shape."""
-        then, spec, shape = self._spec(item), spec_of(like), self._whole_shape(item)
+        then = self._spec(item)
+        spec = spec_of(like)
+        shape = self._whole_shape(item)
         if then is None and spec is None:
             return None
         is_alike = shape == tuple(like.shape)
@@ -292,10 +305,15 @@ class Resharding:
             if all(part := overlap(held, box)) and part not in found:
                 found[part] = old
                 missing -= math.prod(shape_of(part))
-        return None if missing else {old: part for part, old in found.items()}
+        if missing:
+            return None
+        return {old: part for part, old in found.items()}
 
     def _in_donor(self, item: str, box: Box) -> bool:
-        held = None if item in self._lacking else held_box(self._whole_shape(item), self._spec(item))
+        if item in self._lacking:
+            held = None
+        else:
+            held = held_box(self._whole_shape(item), self._spec(item))
         return held is not None and overlap(held, box) == box
 
     def _parameters(self) -> list[str]:

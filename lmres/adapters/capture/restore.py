@@ -121,7 +121,8 @@ class _Restore:
     def __post_init__(self) -> None:
         self._fitted: set[str] = set()
         self._newly_sharded: set[int] = set()
-        self._tensors, self._meta = dict(self._loaded.tensors), self._loaded.meta
+        self._tensors = dict(self._loaded.tensors)
+        self._meta = self._loaded.meta
         self._notes_of: dict[str, ItemNote] = self._meta["items"] | self._meta["changing_items"]
         self._into: list[torch.Tensor] = []
         self._from: list[torch.Tensor] = []
@@ -133,9 +134,11 @@ class _Restore:
         self.then: list[Callable[[], object]] = []
 
     def prepare(self) -> None:
-        state, meta = self._state, self._meta
+        state = self._state
+        meta = self._meta
         for what in ("roots", "optimizers", "schedulers", "scalers", "generators"):
-            then, now = len(meta[what]), len(getattr(state, what))
+            then = len(meta[what])
+            now = len(getattr(state, what))
             if then != now:
                 self.differences.append(f"the number of {what} was {then}, but is {now} here")
         if self.differences:
@@ -174,7 +177,10 @@ class _Restore:
         """Return the item for the generator of each device. This rank may have another device than it had before."""
         captured = self._meta["rng"]["cuda"]
         here = devices_in_use(tensor for tensors in self._parameters.values() for tensor in tensors.values())
-        indices = here if len(here) == len(captured) else [index for index, _ in captured]
+        if len(here) == len(captured):
+            indices = here
+        else:
+            indices = [index for index, _ in captured]
         return [(index, item) for index, (_, item) in zip(indices, captured, strict=True)]
 
     def wait_for_devices(self) -> None:
@@ -185,7 +191,9 @@ class _Restore:
     @contextlib.contextmanager
     def _optional(self, *, unless: bool = False) -> Iterator[None]:
         """Leave out the part that is prepared meanwhile if it does not fit, where that is allowed."""
-        found, copies, acts = len(self.differences), len(self._into), len(self.then)
+        found = len(self.differences)
+        copies = len(self._into)
+        acts = len(self.then)
         yield
         if not unless and self._left_out is not None and len(self.differences) > found:
             self._left_out.append(f"{self.differences[found]}, so it is not restored")
@@ -209,7 +217,8 @@ class _Restore:
 
     def set_rng(self) -> None:
         """Restore the random generators of the process."""
-        tensors, captured = self._tensors, self._meta["rng"]
+        tensors = self._tensors
+        captured = self._meta["rng"]
         set_rng(unpack(as_bytes(tensors[captured["cpu"]])))
         for index, item in self._cuda_generators():
             torch.cuda.init()  # the generators do not exist before
@@ -246,7 +255,8 @@ class _Restore:
     def _pair(self, item: str, tensor: torch.Tensor, where: str) -> None:
         """Plan to copy an item into an existing tensor, or note how they differ."""
         self._fit(item, tensor)
-        source, spec = self._tensors[item], self._notes_of.get(item, {}).get("shard")
+        source = self._tensors[item]
+        spec = self._notes_of.get(item, {}).get("shard")
         try:
             into = core(first_part(tensor, where))
         except CaptureError as problem:
@@ -254,7 +264,8 @@ class _Restore:
             return
         here = spec_of(tensor)
         if source.shape != into.shape or source.dtype != into.dtype or without_replica(spec) != without_replica(here):
-            was, now = self._describe(source, spec), self._describe(into, here)
+            was = self._describe(source, spec)
+            now = self._describe(into, here)
             self.differences.append(f"{where} was captured as {was}, but here it is {now}")
             return
         self._copy_later(item, into, where)
@@ -262,7 +273,8 @@ class _Restore:
 
     def _pair_inner(self, item: str, tensor: torch.Tensor, where: str) -> None:
         """Plan the same for the further tensors inside a subclass. It may not have made all of them yet."""
-        note, wrapper = self._notes_of.get(item, {}).get("wrapper"), wrapper_in(tensor)
+        note = self._notes_of.get(item, {}).get("wrapper")
+        wrapper = wrapper_in(tensor)
         if misfit := subclasses.misfit(note, tensor):
             self.differences.append(f"{where} {misfit}")
         elif note is not None and wrapper is not None:
@@ -272,7 +284,10 @@ class _Restore:
                     self.then.append(partial(setattr, wrapper, name, value))
 
     def _copy_later(self, item: str, into: torch.Tensor, where: str) -> None:
-        known = self._targets.setdefault(_memory(into), item) if into.numel() else item
+        if into.numel():
+            known = self._targets.setdefault(_memory(into), item)
+        else:
+            known = item
         if known != item:
             self.differences.append(f"{where} shares its memory with '{known}' here, but was a separate tensor before")
         self._into.append(into)
@@ -294,10 +309,14 @@ class _Restore:
 
     def _make(self, item: str, near: torch.Tensor | None) -> torch.Tensor:
         """Return a new tensor with an item's values and strides, on the device of ``near`` if it came from one."""
-        source, note = self._tensors[item], self._notes_of.get(item, {})
+        source = self._tensors[item]
+        note = self._notes_of.get(item, {})
         device = torch.device("cpu")
         if "device" in note:
-            device = near.device if near is not None else torch.device("cuda", torch.cuda.current_device())
+            if near is not None:
+                device = near.device
+            else:
+                device = torch.device("cuda", torch.cuda.current_device())
         stride = note.get("stride", contiguous(source.shape))
         # Elements that overlap or have gaps between them cannot be created in the same way.
         if not torch.ops.aten.is_non_overlapping_and_dense(torch.empty_strided(source.shape, stride, device="meta")):
@@ -310,11 +329,14 @@ class _Restore:
                 self.differences.append(f"'{item}' was captured as a {wrapper['class']}, which cannot be created here")
             made = made if whole is None else whole
         shard = note.get("shard")
-        return made if shard is None else self._shard(made, shard, near, item)
+        if shard is None:
+            return made
+        return self._shard(made, shard, near, item)
 
     def _shard(self, made: torch.Tensor, shard: ShardSpec, near: torch.Tensor | None, item: str) -> torch.Tensor:
         """Return a DTensor around a new shard, on the mesh of ``near``."""
-        sharded, here = dtensor_class(), None if near is None else spec_of(near)
+        sharded = dtensor_class()
+        here = None if near is None else spec_of(near)
         moved: ShardSpec | None = here and {**shard, "mesh": here["mesh"], "coordinate": here["coordinate"]}
         if sharded is None or near is None or without_replica(moved) != without_replica(shard):
             self.differences.append(f"'{item}' was captured as a shard on mesh {shard['mesh']}, which is missing here")
@@ -325,13 +347,15 @@ class _Restore:
             shown = ", ".join(shard["placements"])
             self.differences.append(f"'{item}' was captured as ({shown}), which cannot be created here")
             return made
-        shape, stride = torch.Size(shard["shape"]), near.stride() if same else contiguous(shard["shape"])
+        shape = torch.Size(shard["shape"])
+        stride = near.stride() if same else contiguous(shard["shape"])
         return sharded.from_local(made, near.device_mesh, placements, run_check=False, shape=shape, stride=stride)
 
     def _getter(self, near: torch.Tensor | None, *, in_place: bool = True) -> Callable[[str, object], torch.Tensor]:
         def get(item: str, into: object) -> torch.Tensor:
             self._fit(item, into, near)
-            source, shard = self._tensors[item], self._notes_of.get(item, {}).get("shard")
+            source = self._tensors[item]
+            shard = self._notes_of.get(item, {}).get("shard")
             if in_place and isinstance(into, torch.Tensor) and without_replica(spec_of(into)) == without_replica(shard):
                 part = core(first_part(into, f"'{item}'"))
                 is_alike = not subclasses.misfit(self._notes_of.get(item, {}).get("wrapper"), into)
@@ -354,10 +378,12 @@ class _Restore:
     def _root(self, index: int, root: torch.nn.Module, shards: Mapping[int, torch.Tensor]) -> None:
         captured = self._meta["roots"][index]
         parameters, buffers = program.named_tensors(root, shards)
-        items, buffer_items = dict(captured["parameters"]), dict(captured["buffers"])
+        items = dict(captured["parameters"])
+        buffer_items = dict(captured["buffers"])
         is_tolerant = self._left_out is not None or self._resharding is not None
         if is_tolerant and items.keys() != parameters.keys():  # the model may be wrapped in another way
-            items, buffer_items = _renamed(items, parameters), _renamed(buffer_items, buffers)
+            items = _renamed(items, parameters)
+            buffer_items = _renamed(buffer_items, buffers)
         self._match(f"parameters of root {index}", "parameter", items, parameters)
         self._match(f"buffers of root {index}", "buffer", buffer_items, buffers)
         for name in filter(items.__contains__, parameters):
@@ -394,7 +420,10 @@ class _Restore:
                     self._parameters.setdefault(item, {})[id(tensor)] = tensor
                 present = optimizer.state.get(tensor)
                 value = states.get((number, position))
-                restored = None if value is None else decode(value, self._getter(tensor), present)
+                if value is None:
+                    restored = None
+                else:
+                    restored = decode(value, self._getter(tensor), present)
                 self.then.append(partial(_set_state, optimizer, tensor, restored))
             self.then.append(partial(settings.update, values))
         others = decode(meta["others"][index], self._getter(None), dict(optimizer.state))
@@ -404,7 +433,8 @@ class _Restore:
         grads = self._meta["grads"]
         for item, tensors in self._parameters.items():
             for tensor in (each for each in tensors.values() if each.is_leaf):
-                present, source = tensor.grad, grads.get(item)
+                present = tensor.grad
+                source = grads.get(item)
                 if item in grads and source is None and self._resharding is not None:
                     source = self._resharding.gradient_of(item, tensor)
                 if isinstance(source, list):
@@ -419,7 +449,8 @@ class _Restore:
                     gradient = present
                     self.then.append(first_part(present, "gradient").zero_)
                 else:
-                    zeros, spec = torch.zeros_like(first_part(tensor, "parameter")), spec_of(tensor)
+                    zeros = torch.zeros_like(first_part(tensor, "parameter"))
+                    spec = spec_of(tensor)
                     gradient = zeros if spec is None else self._shard(zeros, spec, tensor, item)
                 self.then.append(partial(setattr, tensor, "grad", gradient))
 
@@ -460,7 +491,10 @@ class _Restore:
         self.then.append(lambda: generator.set_state(source))
 
     def _extra_states(self) -> None:
-        here = [program.with_extra_state(root) for root in self._state.roots] if self._meta["extra_states"] else []
+        if self._meta["extra_states"]:
+            here = [program.with_extra_state(root) for root in self._state.roots]
+        else:
+            here = []
         here = [{unwrapped(prefix): module for prefix, module in found.items()} | found for found in here]
         for index, prefix, value, problem in self._meta["extra_states"]:
             module = here[index].get(prefix, here[index].get(unwrapped(prefix)))

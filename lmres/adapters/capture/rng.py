@@ -44,7 +44,10 @@ def devices_in_use(tensors: Iterable[torch.Tensor]) -> list[int]:
 def kept_rng() -> Iterator[None]:
     """Restore the generators at the end of the ``with`` block, also those of CUDA devices."""
     before = get_rng()
-    devices = torch.cuda.get_rng_state_all() if torch.cuda.is_initialized() else None
+    if torch.cuda.is_initialized():
+        devices = torch.cuda.get_rng_state_all()
+    else:
+        devices = None
     try:
         yield
     finally:

@@ -46,7 +46,8 @@ def held_box(shape: Sequence[int], spec: ShardSpec | None) -> Box | None:
 def box_of(spec: ShardSpec) -> Box | None:
     """Return the box of a shard; None on a rank outside its mesh. Raises CaptureError if the shard is no box of the
     tensor, as with ``Partial``."""
-    mesh, coordinate = spec["mesh"], spec["coordinate"]
+    mesh = spec["mesh"]
+    coordinate = spec["coordinate"]
     if len(coordinate) != len(mesh):
         return None
     orders: dict[int, list[int]] = {}

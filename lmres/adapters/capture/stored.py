@@ -63,7 +63,9 @@ class StoredItem:
 
     @property
     def whole_shape(self) -> tuple[int, ...]:
-        return self.shape if self.spec is None else tuple(self.spec["shape"])
+        if self.spec is None:
+            return self.shape
+        return tuple(self.spec["shape"])
 
     @property
     def layout(self) -> tuple[object, ...]:
@@ -131,7 +133,10 @@ class StoredStep:
         DTensor counts as whole.
         """
         with quiet(), self.checked():
-            first, target, seen, filled = None, None, set(), 0
+            first = None
+            target = None
+            seen = set()
+            filled = 0
             for rank in self.ranks if ranks is None else ranks:
                 entry = self.header(rank).entries.get(item)
                 held = None if entry is None else entry.box
@@ -140,7 +145,8 @@ class StoredStep:
                 if entry.packed_by:
                     raise CaptureError(f"'{item}' is packed by {entry.packed_by}, so lmres cannot join or convert it")
                 if first is None or target is None or box is None:
-                    first, box = entry, whole_box(entry.whole_shape) if box is None else box
+                    first = entry
+                    box = whole_box(entry.whole_shape) if box is None else box
                     target = torch.empty(shape_of(box), dtype=entry.dtype, device="cpu")
                 common = overlap(held, box) if entry.layout == first.layout else None
                 if common is None or (all(held) and shape_of(held) != entry.shape):
@@ -156,7 +162,8 @@ class StoredStep:
     def digest(self, rank: int, item: str, *, is_checked: bool = True) -> str:
         """Return a digest of the bytes that a rank has of an item. Unless ``is_checked``, no other bytes are read."""
         read = self._reader.read if is_checked else self.source.read
-        entry, state = self.header(rank).entries[item], xxhash.xxh3_128()
+        entry = self.header(rank).entries[item]
+        state = xxhash.xxh3_128()
         buffer = memoryview(bytearray(min(entry.nbytes, _slab_bytes(entry))))
         for at in range(0, entry.nbytes, _slab_bytes(entry)):
             read(rank, entry.part, entry.offset + at, buffer[: entry.nbytes - at])
@@ -179,7 +186,8 @@ class StoredStep:
             into[at : at + count].unsqueeze(-1).view(torch.uint8).copy_(source)
 
     def _read_header(self, rank: int) -> StoredHeader:
-        own_bytes, start = self.source.copy(rank).own.length, bytearray(8)
+        own_bytes = self.source.copy(rank).own.length
+        start = bytearray(8)
         self._reader.read(rank, "own", 0, memoryview(start))
         length = 8 + int.from_bytes(start, "little")
         if length > own_bytes:
@@ -190,9 +198,10 @@ class StoredStep:
         notes = meta.pop("items") | meta.pop("changing_items")
         entries = {}
         for name, placed in items.items():
-            begin, end = length + placed.begin, length + placed.end
+            begin = length + placed.begin
+            end = length + placed.end
             wrapper = notes.get(name, {}).get("wrapper")
-            entry = entries[sys.intern(name)] = StoredItem(
+            entry = StoredItem(
                 dtype=placed.dtype,
                 shape=tuple(placed.shape),
                 part="shared" if begin >= own_bytes else "own",
@@ -200,6 +209,7 @@ class StoredStep:
                 spec=self._once(notes.get(name, {}).get("shard")),
                 packed_by=wrapper["class"] if wrapper and wrapper["is_packed"] else "",
             )
+            entries[sys.intern(name)] = entry
             if entry.nbytes != end - begin:
                 raise ValueError(f"'{name}' has {end - begin} bytes, which does not fit its shape")
         kept: Any = {key: self._once(meta[key]) for key in StoredMeta.__annotations__ if key in meta}

@@ -26,7 +26,9 @@ def wrapper_in(tensor: torch.Tensor) -> Any:
     kind = type(tensor)
     if not hasattr(kind, "__tensor_flatten__") or kind.__name__ == "AsyncCollectiveTensor":
         return None
-    return wrapper_in(tensor._local_tensor) if issubclass(kind, dtensor_class() or ()) else tensor
+    if issubclass(kind, dtensor_class() or ()):
+        return wrapper_in(tensor._local_tensor)
+    return tensor
 
 
 def inner_of(wrapper: torch.Tensor) -> dict[str, Any]:
@@ -73,10 +75,13 @@ def _is_packed(wrapper: torch.Tensor) -> bool:
 def misfit(note: Mapping[str, Any] | None, tensor: torch.Tensor) -> str:
     """Return why the item with this note cannot be copied into a tensor; empty if it can."""
     wrapper = wrapper_in(tensor)
-    then, now = note["class"] if note else "plain tensor", "plain tensor" if wrapper is None else _label(type(wrapper))
+    then = note["class"] if note else "plain tensor"
+    now = "plain tensor" if wrapper is None else _label(type(wrapper))
     if then != now:
         is_packed = (note is not None and note["is_packed"]) or (wrapper is not None and _is_packed(wrapper))
-        return f"was captured as a {then}, but here it is a {now}" if is_packed else ""
+        if not is_packed:
+            return ""
+        return f"was captured as a {then}, but here it is a {now}"
     if note is not None and note["context"] != (context := _context(wrapper)):
         return f"was captured with the settings {note['context']}, but here it has {context}"
     return ""

@@ -126,7 +126,8 @@ def local(tensor: torch.Tensor, where: str) -> torch.Tensor:
         if kind.__name__ == "AsyncCollectiveTensor":  # the output of a parallel layer
             return local(tensor.trigger_wait(), where)
         function = getattr(kind.__torch_function__, "__func__", kind.__torch_function__)
-        plain = _plain[kind] = function in _PLAIN_FUNCTION and kind.__torch_dispatch__ is _PLAIN_DISPATCH
+        plain = function in _PLAIN_FUNCTION and kind.__torch_dispatch__ is _PLAIN_DISPATCH
+        _plain[kind] = plain
     if not plain:
         raise UnsupportedState(
             f"{where} is a {kind.__module__}.{kind.__qualname__}, a tensor class with its own operations; only "
@@ -181,7 +182,9 @@ def stored(tensor: torch.Tensor) -> torch.Tensor:
     """Return the real numbers in a tensor's memory, without a copy. Those of a lazy negation have the other sign."""
     tensor = tensor.conj() if tensor.is_conj() else tensor
     tensor = torch._neg_view(tensor) if tensor.is_neg() else tensor
-    return torch.view_as_real(tensor) if tensor.is_complex() else tensor
+    if tensor.is_complex():
+        return torch.view_as_real(tensor)
+    return tensor
 
 
 def extremes(tensor: torch.Tensor) -> torch.Tensor:

@@ -49,12 +49,15 @@ def in_rounds(
 ) -> Iterator[tuple[list[torch.Tensor], list[torch.Tensor]]]:
     """Divide the arguments of ``copy_all`` into rounds of at most ``PIN_BYTES``."""
     places: list[torch.Tensor] = []
-    values, size = places.copy(), 0
+    values = places.copy()
+    size = 0
     for place, source in zip(into, sources, strict=True):
         for part, piece in _pieces(place, source, PIN_BYTES):
             if (size := size + part.nbytes) > PIN_BYTES:
                 yield places, values
-                places, values, size = [], [], part.nbytes
+                places = []
+                values = []
+                size = part.nbytes
             places.append(part)
             values.append(piece)
     yield places, values
@@ -92,7 +95,8 @@ def _is_direct(tensor: torch.Tensor) -> bool:
 
 
 def _within_borders(into: torch.Tensor, source: torch.Tensor) -> tuple[Sequence[torch.Tensor], Sequence[torch.Tensor]]:
-    room, size = border_after(into.data_ptr()) - into.data_ptr(), into.element_size()
+    room = border_after(into.data_ptr()) - into.data_ptr()
+    size = into.element_size()
     if into.nbytes <= room or into.is_cuda or not source.is_cuda or not into.is_contiguous():
         return [into], [source]
     cuts = list(range(room // size, into.numel(), PIN_BYTES // size))

@@ -66,8 +66,12 @@ def upgrade_header(meta: dict[str, Any]) -> None:
     if meta["format"] < 4:
         meta["state_dicts"] = []
         for root in meta["roots"]:
-            prefix, names = _WRAPPERS.get(root["class"]), [name for name, _ in (*root["parameters"], *root["buffers"])]
-            wrapped = [prefix] if prefix and all(name.startswith(prefix) for name in names) else []
+            prefix = _WRAPPERS.get(root["class"])
+            names = [name for name, _ in (*root["parameters"], *root["buffers"])]
+            if prefix and all(name.startswith(prefix) for name in names):
+                wrapped = [prefix]
+            else:
+                wrapped = []
             meta["state_dicts"].append(msgspec.to_builtins(ModelNames(root["class"], wrapped)))
 
 
@@ -89,7 +93,8 @@ def repacked(data: bytes) -> bytes:
     if data.startswith(_PACKED) or len(data) < _FIRST_HEADER.size:
         return data
     size, version, words, has_gauss, gauss, has_numpy, *of_numpy = _FIRST_HEADER.unpack_from(data)
-    rest, end = data[_FIRST_HEADER.size :], size + 4 * words
+    rest = data[_FIRST_HEADER.size :]
+    end = size + 4 * words
     numpys = (rest[end:], *of_numpy) if has_numpy else None
     return msgspec.msgpack.encode((rest[:size], version, rest[size:end], gauss if has_gauss else None, numpys))
 
@@ -108,7 +113,8 @@ def _pack_generators(meta: dict[str, Any], tensors: Tensors) -> None:
 
 
 def _rewrite_notes(meta: dict[str, Any], tensors: Tensors) -> None:
-    notes, items = json.loads(meta["extra"]), dict(meta["extra_tensors"])
+    notes = json.loads(meta["extra"])
+    items = dict(meta["extra_tensors"])
     first = json.loads(as_bytes(tensors[items[FIRST_VALUES]]))
     generators = _split(as_bytes(tensors[items[GENERATORS]]), notes.pop("initial_rng"), notes.pop("loaders"))
     _set_note(meta, tensors, GENERATORS, msgspec.msgpack.encode(generators))
@@ -135,7 +141,8 @@ def _rewrite_notes(meta: dict[str, Any], tensors: Tensors) -> None:
 def _split(data: bytes, initial: int, iterators: list[list[int]]) -> tuple[bytes, dict[int, Any]]:
     """Return the generators of the first start, and the notes of the iterators. Their loader, their number of batches
     and their place are not known, which is noted as 0."""
-    at, notes = initial, {}
+    at = initial
+    notes = {}
     for number, delivered, *sizes in iterators:
         states = []
         for size in sizes:
@@ -147,7 +154,9 @@ def _split(data: bytes, initial: int, iterators: list[list[int]]) -> tuple[bytes
 
 def _roots(roots: list[dict[str, Any]]) -> list[tuple[int, int]]:
     """Return number and last use of each root. A part of an earlier root counted as a root too; now it has none."""
-    found, count, earlier = [], 0, list[set[str]]()
+    found = []
+    count = 0
+    earlier = list[set[str]]()
     for root in roots:
         items = {item for _, item in (*root["parameters"], *root["buffers"])}
         is_part = bool(items) and any(items <= each for each in earlier)
@@ -173,7 +182,9 @@ def _value(spelled: Any) -> Any:
 def _generator(spelled: dict[str, Any]) -> Any:
     """Return the state of a generator that the program has made, as ``rng.state_of`` does."""
     ((kind, state),) = spelled.items()
-    return {"tuple": [state[0], {"tuple": state[1]}, state[2]]} if kind == "python" else _of_numpy(state)
+    if kind == "python":
+        return {"tuple": [state[0], {"tuple": state[1]}, state[2]]}
+    return _of_numpy(state)
 
 
 def _of_numpy(state: Any) -> Any:
@@ -193,8 +204,10 @@ def _of_numpy(state: Any) -> Any:
 
 
 def _add_notes(meta: dict[str, Any], tensors: Tensors) -> None:
-    notes, items = json.loads(meta["extra"]), dict(meta["extra_tensors"])
-    set_up, used = json.loads(as_bytes(tensors[items[_SETUP]])), notes["living"]
+    notes = json.loads(meta["extra"])
+    items = dict(meta["extra_tensors"])
+    set_up = json.loads(as_bytes(tensors[items[_SETUP]]))
+    used = notes["living"]
     _set_note(meta, tensors, _FIRST_RNG, msgspec.msgpack.decode(as_bytes(tensors[items[GENERATORS]]))[0])
     has_state = [root["parameters"] or root["buffers"] for root in meta["roots"]]
     used = used | {

@@ -105,7 +105,9 @@ def _plain_class(module: str, name: str) -> Any:
     is_allowed = module.partition(".")[0] not in (*sys.stdlib_module_names, "torch", "lmres")
     kind: Any = getattr(sys.modules.get(module), "__dict__", {}).get(name) if is_allowed else None
     is_plain = getattr(kind, "__new__", None) is object.__new__ and type(kind) is type and kind.__dictoffset__
-    return kind if is_plain and not any(hasattr(kind, each) for each in ("__slots__", "__del__")) else None
+    if is_plain and not any(hasattr(kind, each) for each in ("__slots__", "__del__")):
+        return kind
+    return None
 
 
 def decode(value: Any, get: Get = _no_tensor, into: object = None) -> Any:
@@ -133,7 +135,9 @@ def decode(value: Any, get: Get = _no_tensor, into: object = None) -> Any:
         case "buffer":
             return io.BytesIO(bytes.fromhex(body))
         case "dtype":
-            return DTYPES[body] if body in DTYPES else getattr(torch, body)
+            if body in DTYPES:
+                return DTYPES[body]
+            return getattr(torch, body)
         case "object":
             if (made := _plain_class(*body[:2])) is None:
                 raise CaptureError(f"the state has a {body[1]} of the module {body[0]}, which is not imported")
@@ -143,5 +147,7 @@ def decode(value: Any, get: Get = _no_tensor, into: object = None) -> Any:
             import numpy
 
             array = numpy.frombuffer(bytes.fromhex(body[2]), dtype=body[0])
-            return array[0] if body[1] is None else array.reshape(body[1]).copy()
+            if body[1] is None:
+                return array[0]
+            return array.reshape(body[1]).copy()
     raise CaptureError(f"'{kind}' is not a kind of value in this format")

@@ -114,7 +114,8 @@ def _in_time(directory: Place, work: Callable[[], T]) -> T:
 
 def _patiently(directory: Url, work: Callable[[], T]) -> T:
     """Return the result of work in a store. After a failure that may pass, repeat it for ``ANSWER_S`` at most."""
-    end_s, failures = time.monotonic() + ANSWER_S, list[OSError]()
+    end_s = time.monotonic() + ANSWER_S
+    failures = list[OSError]()
 
     def repeat() -> T:
         while True:
@@ -138,10 +139,12 @@ class Ranks:
     """The ranks of the run. Every method must be called on all of them. ``device``: where the model is."""
 
     def __init__(self, device: torch.device) -> None:
-        self.rank, self.count = 0, 1
+        self.rank = 0
+        self.count = 1
         self._device = device
         if dist.is_available() and dist.is_initialized():
-            self.rank, self.count = dist.get_rank(), dist.get_world_size()
+            self.rank = dist.get_rank()
+            self.count = dist.get_world_size()
         elif int(os.environ.get("WORLD_SIZE") or 1) > 1:
             raise ConfigError(
                 f"this program has {os.environ['WORLD_SIZE']} ranks (WORLD_SIZE), and they must agree on the step to"
@@ -178,13 +181,16 @@ class SharedParts:
 
     def __init__(self, directory: Place, rank: int, beginnings: Sequence[Hashable]) -> None:
         sharing = sharing_ranks(dict(enumerate(beginnings)))
-        self._directory, self._rank = directory, rank
-        self._writer, self._is_writer = sharing.get(rank), rank in sharing.values()
+        self._directory = directory
+        self._rank = rank
+        self._writer = sharing.get(rank)
+        self._is_writer = rank in sharing.values()
 
     @contextlib.contextmanager
     def writing(self, key: Key, shared_bytes: int) -> Iterator[None]:
         """Let the replicas of this rank wait meanwhile."""
-        path, is_marked = self._mark(key, self._rank), False
+        path = self._mark(key, self._rank)
+        is_marked = False
         if self._is_writer and shared_bytes >= LEAST_BYTES:
             with contextlib.suppress(DurableError):  # the write of the state reports it
                 write.mark(self._directory, RUN, key, path.name)
@@ -205,7 +211,8 @@ class SharedParts:
         return None if theirs is None else self._writer
 
     def _wait_for(self, key: Key, writer: int, within_s: float) -> Copy | None:
-        began_s, has_begun = time.monotonic(), False
+        began_s = time.monotonic()
+        has_begun = False
         while not hasattr(sys, "last_value"):  # else an exception has ended the program, and the writer may be dead
             if _exists(self._mark(key, writer)):
                 has_begun = True
@@ -251,7 +258,8 @@ class StateFiles:
         self._lengths: dict[str, int] = {}
         self._thread = ThreadPoolExecutor(1, "lmres-files", initializer=lower_priority)
         self._writing: Future[None] | None = None
-        self._problem = self._mark = ""
+        self._problem = ""
+        self._mark = ""
         self._last_written = -1
         self._took_s = math.inf
         self._turn_ends_s = 0.0
@@ -270,7 +278,9 @@ class StateFiles:
 
     def _check_directory(self) -> None:
         """Check that no other program saves its state here, and that all ranks see the same directory."""
-        problem, mark, folder = "", "", self._folder
+        problem = ""
+        mark = ""
+        folder = self._folder
         if self.ranks.rank == 0:
             try:
                 if isinstance(folder, Url):
@@ -286,7 +296,10 @@ class StateFiles:
         self._mark = self.ranks.first(lambda: mark)
         if self._mark and self.ranks.rank:
             try:
-                seen = _patiently(folder, self._read_mark) if isinstance(folder, Url) else self._read_mark()
+                if isinstance(folder, Url):
+                    seen = _patiently(folder, self._read_mark)
+                else:
+                    seen = self._read_mark()
                 if seen != self._mark:
                     problem = f"{self._directory} is not the directory of rank 0: all ranks must share it"
             except OSError as error:
@@ -371,7 +384,8 @@ class StateFiles:
             raise ConfigError(f"{listed.unlisted}. It may hold a state: start the program again when it can be read")
         if listed.unreadable:
             raise ConfigError(f"{listed.unreadable}, {_ANEW}")
-        copies = self._listed = listed.copies
+        copies = listed.copies
+        self._listed = copies
         other = next((copy.topology for copy in copies if copy.topology != _topology(copy.world_size)), None)
         if other is not None:
             raise ConfigError(
@@ -407,7 +421,8 @@ class StateFiles:
         found: list[FoundState] = []
         stages: list[Callable[[], None]] = [lambda: found.append(self._read(copy)), lambda: put(found[0])]
         for work in stages:  # no rank changes its model before all have read
-            mine, refusal = None, ""
+            mine = None
+            refusal = ""
             try:
                 work()
             except ReshardRefused as error:
@@ -421,7 +436,10 @@ class StateFiles:
                 # An older step is taken only if the files are proven to be wrong.
                 if not isinstance(error, (DurableError, StateError)) or isinstance(error.__cause__, OSError):
                     is_other = found and isinstance(error, CaptureError)
-                    remedy = "Start the program" if is_other else "Make it readable, use the lmres"
+                    if is_other:
+                        remedy = "Start the program"
+                    else:
+                        remedy = "Make it readable, use the lmres"
                     refusal = f"{mine}. No other step is tried. {remedy} that wrote it, {_ANEW}"
             self.ranks.agree(refusal)
             if damage := next(filter(None, self.ranks.gather(mine)), None):
@@ -533,7 +551,8 @@ class StateFiles:
         if self._problem:
             say(f"the state is saved again, from step {step} on")
         before_s, self._took_s = self._took_s, time.monotonic() - began_s
-        self.write_s, self._problem = min(before_s, self._took_s), ""
+        self.write_s = min(before_s, self._took_s)
+        self._problem = ""
 
     def _write_files(self, step: int) -> None:
         parts = {}

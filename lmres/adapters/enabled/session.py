@@ -106,12 +106,14 @@ def watch_round(tracing: Tracing, ended: Callable[[], None]) -> None:
     def follow(frame: FrameType) -> tuple[OnEvent, bool] | None:
         if str(frame.f_globals.get("__name__")).partition(".")[0] in ("torch", "lmres"):
             return None
-        call_at, is_after_call = frame.f_lasti, True
+        call_at = frame.f_lasti
+        is_after_call = True
 
         def on_event(frame: FrameType, event: str) -> None:
             nonlocal is_after_call
             if event == "line":
-                was_after_call, is_after_call = is_after_call, frame.f_lasti > call_at
+                was_after_call = is_after_call
+                is_after_call = frame.f_lasti > call_at
                 if not is_after_call:
                     ended() if was_after_call else tracing.stop()
 
@@ -132,8 +134,10 @@ class EnabledSession(Session):
         self._files = files
         self._is_ddp = all(any(isinstance(m, DistributedDataParallel) for m in each.modules()) for each in models)
         self._tracing = Tracing()
-        self._collector, self._copier = Collector(), Copier()
-        self._capture_now = self._has_ended = False
+        self._collector = Collector()
+        self._copier = Copier()
+        self._capture_now = False
+        self._has_ended = False
         self._pending: PendingCopy | None = None
         self._found: FoundState | None = None
         self._own: list[Callable[[], object]] = []
@@ -151,7 +155,8 @@ class EnabledSession(Session):
         self._install(optimizers)
 
     def _restore(self) -> int:
-        ranks, before = self._files.ranks, generators.states({})
+        ranks = self._files.ranks
+        before = generators.states({})
 
         def put(found: FoundState) -> None:
             self._found = found
@@ -247,7 +252,8 @@ class EnabledSession(Session):
 
     def detach(self) -> None:
         """Detach a forked child: it does not train."""
-        self._is_on, Session.enabled = False, None
+        self._is_on = False
+        Session.enabled = None
         self._tracing.stop()
 
     # -- capturing

@@ -53,7 +53,8 @@ def _count_saves(engine: Engine, fit: Fit, module: ModuleType) -> None:
         if not engine.outside():
             return original(self, output_dir, *args, **kwargs)
         with fit.tried():
-            project, folder = self.project_configuration, output_dir
+            project = self.project_configuration
+            folder = output_dir
             if project.automatic_checkpoint_naming:
                 folder = Path(self.project_dir, "checkpoints", f"checkpoint_{self.save_iteration}")
             if engine.phase == "seek":

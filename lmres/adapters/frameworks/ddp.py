@@ -60,7 +60,9 @@ class Ddp(Framework):
 
     def internals(self, module: Module) -> object:
         order = bucket_order(module)
-        return [order, True] if order is not None else [coming_bucket_order(module), False]
+        if order is not None:
+            return [order, True]
+        return [coming_bucket_order(module), False]
 
     def restore_internals(self, module: Module, state: Any) -> None:
         order, is_agreed = state
@@ -143,7 +145,8 @@ def restore_bucket_order(ddp: DistributedDataParallel, order: list[list[int]], *
     with _answered(ddp, lambda tensor: tensor.copy_(torch.tensor(next(answers), device="cpu"))):
         ddp.reducer._push_all_rebuilt_params()
         if ddp.reducer._rebuild_buckets():
-            ddp._has_rebuilt_buckets, _known[ddp] = True, order
+            ddp._has_rebuilt_buckets = True
+            _known[ddp] = order
 
 
 def move_gradients_into_buckets(ddp: DistributedDataParallel) -> None:
@@ -158,7 +161,10 @@ def move_gradients_into_buckets(ddp: DistributedDataParallel) -> None:
         for parameter, part in zip(bucket.parameters(), bucket.gradients(), strict=False):  # a sparse one has no part
             if parameter.grad is not None and parameter.grad.dtype == part.dtype:
                 is_dense = torch.empty_like(parameter, device="meta").stride() == parameter.stride()
-                view = part.as_strided(parameter.shape, parameter.stride()) if is_dense else part
+                if is_dense:
+                    view = part.as_strided(parameter.shape, parameter.stride())
+                else:
+                    view = part
                 parameter.grad = view.copy_(parameter.grad.detach())
 
 
@@ -176,7 +182,8 @@ def _with_graph(ddp: DistributedDataParallel, buckets: list[list[int]]) -> list[
     ready = ddp.static_graph and ddp._get_ddp_logging_data().get("prev_iteration_grad_ready_order_indices")
     if not ready:
         return buckets
-    counts, users = Counter(map(int, ready.split(","))), ddp.reducer._get_local_used_map().tolist()
+    counts = Counter(map(int, ready.split(",")))
+    users = ddp.reducer._get_local_used_map().tolist()
     return [*buckets, [], [counts[index] for index in range(len(users))], users]
 
 
@@ -264,7 +271,9 @@ class _OwnMemory(TorchDispatchMode):  # type: ignore[misc]
     def __torch_dispatch__(
         self, function: OpOverload, types: object, args: Sequence[object] = (), kwargs: dict[str, object] | None = None
     ) -> object:
-        return args[0] if function is torch.ops.aten.zeros_like.default else function(*args, **(kwargs or {}))
+        if function is torch.ops.aten.zeros_like.default:
+            return args[0]
+        return function(*args, **(kwargs or {}))
 
 
 class _OnHost(TorchDispatchMode):  # type: ignore[misc]

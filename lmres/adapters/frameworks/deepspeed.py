@@ -48,7 +48,8 @@ class DeepSpeed(Framework):
         def pipeline(module: ModuleType) -> None:
             route.WITHIN_A_STEP.add(module.PipelineEngine._exec_schedule.__code__)
 
-        after, powers = functools.partial(self.after_import, engine), _Powers(engine.optimizers, self.fit)
+        after = functools.partial(self.after_import, engine)
+        powers = _Powers(engine.optimizers, self.fit)
         after(_MODULE, lambda module: shield(engine, module.DeepSpeedEngine, "_configure_optimizer"))  # it may step
         after(_MODULE, lambda module: _count_steps(engine, self.fit, module.DeepSpeedEngine))
         after("deepspeed.runtime.base_optimizer", lambda module: views.show_only(module.ZeROOptimizer, _STATE))
@@ -76,7 +77,8 @@ class DeepSpeed(Framework):
         found = (each for value in held for each in (value, *getattr(value, "__dict__", {}).values()))
         engines = {id(each): each for each in found if self.manages(each)}.values()
         for each in engines:
-            steps, each.global_steps = step - each.global_steps, step
+            steps = step - each.global_steps
+            each.global_steps = step
             each.micro_steps += steps * each.gradient_accumulation_steps()
             each.global_samples += steps * each.train_batch_size()
             if steps and hasattr(each.lr_scheduler, "last_batch_iteration"):  # one of DeepSpeed's own
@@ -85,7 +87,9 @@ class DeepSpeed(Framework):
         return Counters(lost="the state lacks DeepSpeed's scale of the loss" if is_scaled else "")
 
     def loss_scale(self, root: Module) -> float | None:
-        return getattr(root.optimizer, "loss_scale", None) if root.fp16_enabled() else None
+        if root.fp16_enabled():
+            return getattr(root.optimizer, "loss_scale", None)
+        return None
 
     def steps_made(self, module: Module) -> int | None:
         with self.fit.tried():
@@ -121,7 +125,9 @@ def _problem_of(engine: Any) -> str:
         "SuperOffload": getattr(getattr(config, "offload_optimizer", None), "super_offload", None),
     }
     name = next((name for name, is_used in beside.items() if is_used), None)
-    return f"DeepSpeed's {name} changes the state while the program computes, so it cannot be captured" if name else ""
+    if not name:
+        return ""
+    return f"DeepSpeed's {name} changes the state while the program computes, so it cannot be captured"
 
 
 def _count_steps(engine: Engine, fit: Fit, kind: Any) -> None:
@@ -129,7 +135,8 @@ def _count_steps(engine: Engine, fit: Fit, kind: Any) -> None:
 
     @patches.replacing(table.DEEPSPEED, kind, "step")
     def counted(self: Any, lr_kwargs: object = None, *args: object, **kwargs: object) -> object:
-        is_last = optimizer = None
+        is_last = None
+        optimizer = None
         if engine.outside():
             with fit.tried():
                 if engine.is_protected and (problem := _problem_of(self)):
@@ -157,12 +164,14 @@ class _Powers:
     step, so their last bits depend on the step where it began. The same steps are repeated to restore them."""
 
     def __init__(self, optimizers: Iterable[torch.optim.Optimizer], fit: Fit) -> None:
-        self._optimizers, self._fit = optimizers, fit
+        self._optimizers = optimizers
+        self._fit = fit
         self._steps: dict[int, tuple[int, int]] = {}
         """For each optimizer the first and the last of the steps that it has made in a row."""
 
     def watch(self, kind: Any, on_use: Callable[[], None]) -> None:
-        make, step = kind.__init__, kind.step
+        make = kind.__init__
+        step = kind.step
 
         @patches.replacing(table.DEEPSPEED, kind, "__init__")
         def __init__(adam: torch.optim.Optimizer, *args: object, **kwargs: object) -> None:

@@ -55,7 +55,9 @@ class Fsdp2(Framework):
     def class_of(self, module: Module) -> type:
         classes = type(module).__mro__
         names = [kind.__name__ for kind in classes]
-        return classes[names.index(_MARK) + 1] if _MARK in names else classes[0]
+        if _MARK in names:
+            return classes[names.index(_MARK) + 1]
+        return classes[0]
 
     def stand_in_for(self, module: Module) -> Module:
         return module
@@ -64,7 +66,8 @@ class Fsdp2(Framework):
         """Under tensor parallelism this is the rank's piece. The framework sets its own note of the compute type only
         in the first forward."""
         for parameter in _parameters_of(module):
-            shard, info = parameter.sharded_param, parameter._module_info
+            shard = parameter.sharded_param
+            info = parameter._module_info
             dtype = (parameter.mp_policy.param_dtype if shard.is_floating_point() else None) or shard.dtype
             like = Like(tuple(parameter._orig_size), dtype, parameter.device, dtype.is_floating_point)
             yield info.module, info.param_name, like
@@ -82,5 +85,8 @@ def _parameters_of(module: Module) -> list[Any]:
 def _groups_of(state: Any) -> list[Any]:
     groups: list[Any] | None = getattr(state, "_fsdp_param_groups", None)
     if groups is None:
-        groups = [state._fsdp_param_group] if getattr(state, "_fsdp_param_group", None) else []
+        if getattr(state, "_fsdp_param_group", None):
+            groups = [state._fsdp_param_group]
+        else:
+            groups = []
     return groups

@@ -60,11 +60,15 @@ class Lightning(Framework):
         found = next((each for name, each in running if name == "advance" and "data_fetcher" in each), None)
         if found is None:
             return Counters()
-        loop, fetcher = found["self"], found["data_fetcher"]
-        trainer, batches = loop.trainer, loop.batch_progress
-        size, length = trainer.accumulate_grad_batches, trainer.num_training_batches
+        loop = found["self"]
+        fetcher = found["data_fetcher"]
+        trainer = loop.trainer
+        batches = loop.batch_progress
+        size = trainer.accumulate_grad_batches
+        length = trainer.num_training_batches
         epoch, made = divmod(step, math.ceil(length / size)) if math.isfinite(length) else (0, step)
-        before, steps = made * size, step - loop._batches_that_stepped
+        before = made * size
+        steps = step - loop._batches_that_stepped
         _count_on(batches.total, (epoch and epoch * length) + before - batches.total.completed)
         fetcher.fetched += before - batches.current.completed
         _count_on(batches.current, before - batches.current.completed)
@@ -84,12 +88,14 @@ class Lightning(Framework):
                 loop.automatic_optimization._optimizer_step(before, lambda: closure._result.loss)
                 return consume()
 
-            closure.consume_result, trainer.strategy.model.require_backward_grad_sync = step_first, True
+            closure.consume_result = step_first
+            trainer.strategy.model.require_backward_grad_sync = True
         variables = {"advance.batch_idx": before}
         return Counters(is_of_loop=True, variables=variables, epoch=epoch, batches=before, lost=lost)
 
     def install(self, engine: Engine, forwards: Forwards) -> None:
-        after, numbers = functools.partial(self.after_import, engine), itertools.count(1)
+        after = functools.partial(self.after_import, engine)
+        numbers = itertools.count(1)
 
         def loggers(module: ModuleType) -> None:
             kinds = [each for each in vars(module).values() if isinstance(each, type)]
@@ -124,7 +130,8 @@ def _any_rank_tells(kind: Any) -> None:
 
 def _forget_round(engine: Memory, kind: Any) -> None:
     """A round of the resume must leave no counts in a ``Throughput``, which raises unless the next ones are higher."""
-    update, stale = kind.update, weakref.WeakSet[object]()
+    update = kind.update
+    stale = weakref.WeakSet[object]()
 
     @patches.replacing(table.LIGHTNING, kind, "update")
     def patched_update(self: Any, *args: object, **kwargs: object) -> object:
@@ -181,7 +188,9 @@ def _ignore_lost_files(engine: Engine, fit: Fit, module: ModuleType) -> None:
 
 def _keep_table(engine: Memory, fit: Fit, kind: Any) -> None:
     """Patch ``kind``, the class that writes the table."""
-    create, save, check = kind.__init__, kind.save, getattr(kind, "_check_log_dir_exists", None)
+    create = kind.__init__
+    save = kind.save
+    check = getattr(kind, "_check_log_dir_exists", None)
     own = weakref.WeakSet[object]()  # other writers have yet to take over the table of an earlier process
 
     def is_there() -> bool:
@@ -200,13 +209,15 @@ def _keep_table(engine: Memory, fit: Fit, kind: Any) -> None:
 
     @patches.replacing(table.LIGHTNING, kind, "save")
     def patched_save(self: Any, *args: object, **kwargs: object) -> object:
-        name, count = "", 0
+        name = ""
+        count = 0
         with fit.tried("logs"):
             if is_there():
                 self._record_new_keys()
                 self.metrics = []
                 return None
-            name, count = _count_name(self), len(self.metrics)
+            name = _count_name(self)
+            count = len(self.metrics)
             if count and self not in own:
                 own.add(self)
                 with contextlib.suppress(OSError, ValueError, csv.Error):  # the table may be on another host
@@ -227,11 +238,14 @@ def _count_name(writer: Any) -> str:
 
 def _continue_table(engine: Memory, writer: Any) -> None:
     """Give the writer the columns of its table, and remove the rows that it will write again."""
-    files, path, name = writer._fs, writer.metrics_file_path, _count_name(writer)
+    files = writer._fs
+    path = writer.metrics_file_path
+    name = _count_name(writer)
     with files.open(path, "r", newline="") as file:
         columns, *rows = csv.reader(file)
     writer.metrics_keys = columns  # perhaps with columns of lost steps
-    written, kept = engine.learned.get(name, len(rows)), len(rows)
+    written = engine.learned.get(name, len(rows))
+    kept = len(rows)
     # No step is repeated by a replica that joins others, nor by a program that has loaded a newer checkpoint.
     if not engine.is_followed and NO_REPEAT not in engine.learned:
         first = writer.metrics[0]

@@ -62,7 +62,8 @@ class Megatron(Framework):
             for group in [*module.bucket_groups, *module.expert_parallel_bucket_groups]:
                 if group.param_gather_handle is not None:
                     group.param_gather_handle.wait()
-                group.param_gather_handle, group.param_gather_dispatched = None, False
+                group.param_gather_handle = None
+                group.param_gather_dispatched = False
 
     def move_to(self, step: int, running: Running) -> Counters:
         """Megatron-LM steps its schedule by the samples of a batch, other programs by one."""
@@ -93,10 +94,13 @@ class Megatron(Framework):
         if type(module) in _OF_TORCH:
             return module
         plain = (each for each in module._parameters.values() if type(each) is torch.nn.Parameter)
-        matrix, name = next((each for each in plain if each.dim() == 2), None), type(module).__name__
+        matrix = next((each for each in plain if each.dim() == 2), None)
+        name = type(module).__name__
         if matrix is not None and name == "VocabParallelEmbedding":
             return torch.nn.Embedding.from_pretrained(matrix.detach(), freeze=not matrix.requires_grad)
-        return LinearProduct(matrix) if matrix is not None and any(part in name for part in _PRODUCTS) else None
+        if matrix is not None and any(part in name for part in _PRODUCTS):
+            return LinearProduct(matrix)
+        return None
 
     def _keep_state(self, engine: Engine, module: ModuleType) -> None:
         original = module.initialize_rng_tracker
@@ -161,7 +165,8 @@ class _Generators:
     """Megatron's random generators: a tensor with the state of each, or the generator itself for CUDA graphs."""
 
     def __init__(self, module: ModuleType, fit: Fit) -> None:
-        self._module, self._fit = module, fit
+        self._module = module
+        self._fit = fit
 
     def state_dict(self) -> dict[str, torch.Tensor]:
         with self._fit.tried():

@@ -26,10 +26,12 @@ class TorchTitan(Framework):
             return Counters()
         trainer = found["self"]
         if hasattr(trainer, "engine"):  # since 0.4
-            owner, made = trainer.engine, trainer.engine.num_completed_steps
+            owner = trainer.engine
+            made = trainer.engine.num_completed_steps
             owner.num_completed_steps = step
         else:
-            owner, made = trainer, trainer.step - 1
+            owner = trainer
+            made = trainer.step - 1
             owner.step = step + 1
         return Counters(is_of_loop=True, steps=step - made, lost="the state lacks TorchTitan's count of tokens")
 

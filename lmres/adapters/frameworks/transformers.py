@@ -36,18 +36,22 @@ class Transformers(Framework):
         loop = next((each for _, each in running if "update_step" in each and "batch_samples" in each), None)
         if loop is None:
             return Counters()
-        trainer, name = loop["self"], next(name for name, each in running if each is loop)
-        state, size = trainer.state, trainer.args.gradient_accumulation_steps
+        trainer = loop["self"]
+        name = next(name for name, each in running if each is loop)
+        state = trainer.state
+        size = trainer.args.gradient_accumulation_steps
         length = loop["steps_in_epoch"]
         epoch, made = divmod(step, -(-length // size))
-        state.global_step, state.epoch = step, epoch + made * size / length
+        state.global_step = step
+        state.epoch = epoch + made * size / length
         trainer._globalstep_last_logged = step - step % max(1, int(state.logging_steps))
         values = {"epoch": epoch, "update_step": made, "step": made * size}
         if (left := length - made * size) < size:  # the last step of an epoch may have fewer batches
             del loop["batch_samples"][left:]
             trainer.current_gradient_accumulation_steps = left
         if left == 1:
-            values["do_sync_step"] = trainer.model_wrapped.require_backward_grad_sync = True
+            values["do_sync_step"] = True
+            trainer.model_wrapped.require_backward_grad_sync = True
             trainer.accelerator.gradient_state._set_sync_gradients(True)
         variables = {f"{name}.{key}": value for key, value in values.items()} | {"_inner_training_loop.epoch": epoch}
         lost = "the state lacks the Trainer's log history, its best metric and what its callbacks have counted"

@@ -73,7 +73,8 @@ class ImportWatch:
     def follow(self, name: str, module: Any) -> None:
         """Wait for the end of an import that has begun: Python then sets ``_initializing`` of the module's spec."""
         spec: Any = module.__spec__
-        plain, watch = type(spec), self
+        plain = type(spec)
+        watch = self
         if hasattr(plain, "_lmres_watch"):
             return
 
@@ -95,7 +96,8 @@ class ImportWatch:
 
     def _observe(self, name: str, loader: Any, *, is_only: bool) -> None:
         """Change the loader's class. ``is_only``: no loader inside this one is observed."""
-        plain, watch = type(loader), self
+        plain = type(loader)
+        watch = self
         if getattr(plain, "_lmres_watch", None) == name:
             return
         if (theirs := getattr(loader, "__dict__", {}).get("exec_module")) is not None:  # it would hide our method
@@ -120,7 +122,8 @@ class ImportWatch:
 
                 return copyreg._reconstructor, (plain, object, None), dict(self.__dict__)  # type: ignore[attr-defined]
 
-        ObservedLoader.__name__, ObservedLoader.__qualname__ = plain.__name__, plain.__qualname__
+        ObservedLoader.__name__ = plain.__name__
+        ObservedLoader.__qualname__ = plain.__qualname__
         ObservedLoader.__module__ = plain.__module__
         try:
             loader.__class__ = ObservedLoader

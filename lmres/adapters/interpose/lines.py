@@ -55,14 +55,16 @@ def instructions_kept() -> Iterator[None]:
 
 class _Monitored:
     def __init__(self, on_line: Callable[[FrameType, int], None]) -> None:
-        self._on_line, self._monitoring = on_line, vars(sys)["monitoring"]
+        self._on_line = on_line
+        self._monitoring = vars(sys)["monitoring"]
         self._tool: int | None = None
         self._codes: list[CodeType] = []
         self._frames: set[int] = set()
 
     def follow(self, frames: Sequence[FrameType]) -> None:
         """Begin, or go on; ``renew`` must follow. No reference to a frame is kept."""
-        self._frames, monitoring = set(map(id, frames)), self._monitoring
+        self._frames = set(map(id, frames))
+        monitoring = self._monitoring
         if (codes := [each.f_code for each in frames]) == self._codes:
             return
         self.stop()

@@ -88,7 +88,9 @@ class Within:
     """Sets attributes for the time of a ``with`` block."""
 
     def __init__(self, row: Patch, owner: object, values: Mapping[str, object]) -> None:
-        self._row, self._owner, self._values = row, owner, values
+        self._row = row
+        self._owner = owner
+        self._values = values
 
     def __enter__(self) -> None:
         for name, value in self._values.items():

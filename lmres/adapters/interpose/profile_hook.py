@@ -57,7 +57,8 @@ def add(listener: Listener) -> bool:
         return False
     chain = _thread.chain
     if chain is None or found is not chain.function:
-        earlier, chain = chain, _Chain(found)
+        earlier = chain
+        chain = _Chain(found)
         if earlier is not None:
             chain.listeners, earlier.listeners = earlier.listeners, ()
         _thread.chain = chain
@@ -93,7 +94,9 @@ def _current() -> Any:
     """Return the profile function, or the one that Python has removed because a listener has raised."""
     dropped, _thread.dropped = _thread.dropped, None
     found = sys.getprofile()
-    return dropped.function if found is None and dropped is not None else found
+    if found is None and dropped is not None:
+        return dropped.function
+    return found
 
 
 untraced(_Chain._on_event.__code__, all_below=True)

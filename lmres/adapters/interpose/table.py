@@ -24,7 +24,9 @@ class Patch:
         self.targets: list[str] = []
         for name in targets.split():
             self.targets.append(self.targets[-1].rpartition(".")[0] + name if name[0] == "." else name)
-        self.when, self.purpose, self.reason = when, purpose, reason
+        self.when = when
+        self.purpose = purpose
+        self.reason = reason
         TABLE.append(self)
 
 

@@ -156,7 +156,9 @@ class Tracing:
 
     def _local_of(self, frame: FrameType) -> _Local | None:
         local = frame.f_trace
-        return local if isinstance(local, _Local) and local.tracing is self else None
+        if isinstance(local, _Local) and local.tracing is self:
+            return local
+        return None
 
     def _wrap(self, frame: FrameType) -> _Local:
         local = self._local_of(frame) or _Local(self, frame)
@@ -205,7 +207,9 @@ class Tracing:
             not self.is_on or get_ident() != self._thread
         ):  # the program has saved this function, or the tracing has moved
             settrace(self._guest)
-            return None if self._guest is None else self._guest(frame, event, argument)
+            if self._guest is None:
+                return None
+            return self._guest(frame, event, argument)
         if frame.f_globals is _GLOBALS:  # a debugger must not stop in the function that has just attached it
             return None
         self._running.pop(id(frame), None)  # of an earlier frame at this address

@@ -101,7 +101,9 @@ class DamageWatch:
     @property
     def first_bad_step(self) -> int:
         """The first step after which values were seen not to be finite. 0 if there is no such suspicion."""
-        return 0 if self._suspicion is None else self._suspicion.step
+        if self._suspicion is None:
+            return 0
+        return self._suspicion.step
 
     @property
     def has_just_begun(self) -> bool:

@@ -148,7 +148,9 @@ def has_nan(roots: Iterable[torch.nn.Module]) -> bool:
 
 def _widened(values: torch.Tensor) -> torch.Tensor:
     """torch has few operations for float8."""
-    return values.bfloat16() if values.element_size() == 1 else values
+    if values.element_size() == 1:
+        return values.bfloat16()
+    return values
 
 
 def running_variances(root: torch.nn.Module) -> list[tuple[str, torch.Tensor]]:

@@ -58,7 +58,10 @@ class Readings:
             if not self._sample or any(part.data_ptr() != address for part, address, _ in self._sample):
                 self._choose()
             views = [view for _, _, view in self._sample]
-            values = torch.cat(self._variances + views) if views else torch.zeros(1, device="cpu")
+            if views:
+                values = torch.cat(self._variances + views)
+            else:
+                values = torch.zeros(1, device="cpu")
             self._read([values], functools.partial(self._moved, then, len(self._variances)))
 
     def poll(self, *, waits: bool = False) -> None:
@@ -79,7 +82,8 @@ class Readings:
 
     def _moved(self, then: Callable[[float], None], variances: int, values: torch.Tensor) -> None:
         read = values.tolist()
-        before, now = self._before, read[variances:]
+        before = self._before
+        now = read[variances:]
         self._before, distance = now, math.dist(before if len(before) == len(now) else now, now)
         if not math.isfinite(distance):
             distance = 0.0 if all(map(math.isfinite, now)) else math.nan

@@ -221,7 +221,9 @@ class NumberWatch:
             roles.discard(VARIANCE)
         if roles:
             damage.saw_values(damage.finite_step, step)
-            return Verdict.BAD_BUFFERS if roles == {VARIANCE} else Verdict.NOT_FINITE
+            if roles == {VARIANCE}:
+                return Verdict.BAD_BUFFERS
+            return Verdict.NOT_FINITE
         # If it happens twice in a row, the program replaces these values in each step before it uses them.
         if not copied.finite and self._last_verdict is not Verdict.RETAKE:
             return Verdict.RETAKE
@@ -267,4 +269,6 @@ def _learning_rate(optimizer: torch.optim.Optimizer | None) -> float:
     if optimizer is None or not optimizer.param_groups:
         return 0.0
     rate = optimizer.param_groups[0].get("lr")
-    return float(rate) if isinstance(rate, (int, float)) else 0.0
+    if isinstance(rate, (int, float)):
+        return float(rate)
+    return 0.0

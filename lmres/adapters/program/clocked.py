@@ -50,7 +50,8 @@ class Clocked:
             return set()
         if isinstance(value, ast.Call) and name_of(value.func).lstrip(".") in _OUTSIDE:
             return {""}
-        name, found = name_of(value), set()
+        name = name_of(value)
+        found = set()
         if name and depth < MAX_DEPTH:
             is_local = name in function.code.co_varnames or name in function.code.co_cellvars
             key = name, function if is_local else None
@@ -61,7 +62,10 @@ class Clocked:
                     if names := self.names(source, within, depth + 1):
                         self._known[key] |= names | {name if is_variable else ""}
             found = self._known[key]
-        parts = [] if name else [each for each in ast.iter_child_nodes(value) if isinstance(each, ast.expr)]
+        if name:
+            parts = []
+        else:
+            parts = [each for each in ast.iter_child_nodes(value) if isinstance(each, ast.expr)]
         if isinstance(value, ast.Call):
             parts += [each.value for each in value.keywords]
             parts += [value.func.value] if isinstance(value.func, ast.Attribute) else []  # as in ``flag.item()``
@@ -86,7 +90,9 @@ class Clocked:
                 return max(self._unit_of(body, depth), self._unit_of(other, depth))
             case ast.Call(func=function):
                 return _UNITS.get(name_of(function).lstrip(".")) or self._unit_of(function, depth)
-        return self.unit(name, depth) if (name := name_of(value)) else 0
+        if name := name_of(value):
+            return self.unit(name, depth)
+        return 0
 
     def sources(self, name: str, within: Function | None) -> Iterator[Source]:
         """Yield the values that a name gets, ``within`` one function or else in all."""

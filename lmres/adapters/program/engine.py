@@ -174,8 +174,11 @@ class StepCount(Rounds):
         """A training forward has begun since the last optimizer step."""
 
     def start_at(self, step: int, stepped: Iterable[int]) -> None:
-        self.count, self.started_at, self.stepped = step, step, set(stepped)
-        self.stepped_by, self.has_forward = None, False
+        self.count = step
+        self.started_at = step
+        self.stepped = set(stepped)
+        self.stepped_by = None
+        self.has_forward = False
 
 
 class ProgramEngine(ReleasedEngine):
@@ -219,7 +222,8 @@ class ProgramEngine(ReleasedEngine):
         self.ending: Ending | None = None
         self.refused: str | None = None
         """Why protection ends as soon as the program is live."""
-        self._on_step, self._on_problem = on_step, on_problem
+        self._on_step = on_step
+        self._on_problem = on_problem
         self._on_aside: Callable[[], None] | None = None
 
     @property
@@ -278,7 +282,8 @@ class ProgramEngine(ReleasedEngine):
 
     def recall(self, learned: dict[str, Any], lost_times: Sequence[tuple[float, float]]) -> None:
         """Take over what the earlier process knew."""
-        self.learned, self.lost_times = learned, lost_times
+        self.learned = learned
+        self.lost_times = lost_times
         self.loops.setup.max_depth = learned.get(SETUP_DEPTH, 0)
 
     def aim_at(self, step: int) -> None:
@@ -314,7 +319,9 @@ class ProgramEngine(ReleasedEngine):
     def go_on(self, step: int, stepped: Sequence[int] = ()) -> None:
         """Let the program train from this step on. ``stepped``: the optimizers that have made it, by their numbers."""
         is_judged = self.resumer is not None  # after the next step, which needs protection until then
-        self.phase, self.resumer, self.steps = "live", None, step
+        self.phase = "live"
+        self.resumer = None
+        self.steps = step
         self.rounds.start_at(step, stepped)
         self.loops.setup.remember_variables(sys._getframe())
         if not is_judged:
@@ -458,7 +465,8 @@ class ProgramEngine(ReleasedEngine):
             return False
         if optimizer is None and self.phase != "live":  # a framework builds its state
             return False
-        stepped, optimizer = self.rounds.stepped, optimizer or (self._counted and self._counted())
+        stepped = self.rounds.stepped
+        optimizer = optimizer or (self._counted and self._counted())
         is_new = optimizer is None or not stepped or self.objects.optimizers.use(optimizer, self.steps) in stepped
         return self.steps + is_new in self.skips
 
@@ -503,13 +511,16 @@ class ProgramEngine(ReleasedEngine):
 
     def step_aside(self) -> None:
         """Switch all patches off for the rest of this process."""
-        self.inside, self.checkpointer, self.resumer = ASIDE, None, None
+        self.inside = ASIDE
+        self.checkpointer = None
+        self.resumer = None
         self.loops.end.stop()
         self.loops.stop_tracing()
 
     def step_aside_at_forward(self, then: Callable[[], None]) -> None:
         """Take no more snapshots. At the next training forward, switch all patches off and call ``then``."""
-        self.checkpointer, self._on_aside = None, then
+        self.checkpointer = None
+        self._on_aside = then
 
     def ended(self) -> None:
         """Handle the end of the program."""

@@ -58,7 +58,9 @@ class LoopEnd:
     """
 
     def __init__(self, on_left: Callable[[FrameType, Exit], None], on_header: Callable[[], None]) -> None:
-        self._on_left, self._on_header, self._lines = on_left, on_header, Lines(self._at_line)
+        self._on_left = on_left
+        self._on_header = on_header
+        self._lines = Lines(self._at_line)
         self._watched: list[_Watched] = []
         self._key: list[tuple[int, SourceLoop]] = []
         """The frames and loops for which ``_watched`` was made."""
@@ -70,7 +72,8 @@ class LoopEnd:
         if loops[0][0].f_code.co_flags & SUSPENDS or not frames.has_known_layout():
             return
         if (key := [(id(frame), loop) for frame, loop in loops]) != self._key:
-            self._key, self._watched = key, []
+            self._key = key
+            self._watched = []
             for level, (frame, loop) in enumerate(loops):
                 exits = _exits(function_of(frame), loop)
                 if not level or ((exits or loop.target is None) and not frame.f_code.co_flags & SUSPENDS):
@@ -86,7 +89,8 @@ class LoopEnd:
         return bool(self._watched)
 
     def stop(self) -> None:
-        self._key, self._watched = [], []
+        self._key = []
+        self._watched = []
         self._lines.stop()
 
     def _at_line(self, frame: FrameType, line: int) -> None:
@@ -114,7 +118,8 @@ class LoopEnd:
                 self._leave(frame, each, found if found and not _is_raising(frame, line) else None)
 
     def _leave(self, frame: FrameType, watched: _Watched, found: Exit | None) -> None:
-        self._key, self._watched = [], [each for each in self._watched if each is not watched]
+        self._key = []
+        self._watched = [each for each in self._watched if each is not watched]
         if not watched.level:
             self.stop()
         if found is not None:
@@ -143,12 +148,15 @@ def _beginning(flow: Flow, statement: Statement, offset: int) -> int:
 
 def _by_handler(frame: FrameType, loop: SourceLoop, line: int) -> Exit | None:
     """Return the exit by ``except StopIteration: break``. Before Python 3.12 the lines of a handler are not seen."""
-    function, flow = function_of(frame), flow_of(frame.f_code)
+    function = function_of(frame)
+    flow = flow_of(frame.f_code)
     is_outermost = loop.statement.node.col_offset == function.statements[0].node.col_offset
     for each in _exits(function, loop).values() if line == loop.statement.after and (line or is_outermost) else ():
         if isinstance(each.node, ast.Try) and each.node.body[0].lineno in flow.lines:
             offset = flow.instructions[flow.lines.index(each.node.body[0].lineno)].offset
-            return None if flow.iterators(offset) else Exit(each, offset, {})
+            if flow.iterators(offset):
+                return None
+            return Exit(each, offset, {})
     return None
 
 
@@ -161,14 +169,21 @@ def _asking(flow: Flow, at: int) -> tuple[int, int]:
 
 def _ranges(iterator: Any) -> list[object]:
     """Return the iterators of ranges that end this one. One without any is captured as empty."""
-    parts = iterator.__reduce__()[1] if type(iterator) in (zip, enumerate) else ()
-    return [iterator] if type(iterator) is RANGE_ITERATOR else [each for part in parts for each in _ranges(part)]
+    if type(iterator) in (zip, enumerate):
+        parts = iterator.__reduce__()[1]
+    else:
+        parts = ()
+    if type(iterator) is RANGE_ITERATOR:
+        return [iterator]
+    return [each for part in parts for each in _ranges(part)]
 
 
 def _is_raising(frame: FrameType, line: int) -> bool:
     flow = flow_of(frame.f_code)
     name = flow.instructions[flow.index(frame.f_lasti)].opname
-    return "RETURN" not in name if line == RETURNS else name == "PUSH_EXC_INFO" or sys.exc_info()[0] is not None
+    if line == RETURNS:
+        return "RETURN" not in name
+    return name == "PUSH_EXC_INFO" or sys.exc_info()[0] is not None
 
 
 def _is_one_line(statement: Statement) -> bool:
@@ -242,4 +257,6 @@ def go_to(frame: FrameType, loop: SourceLoop, statement: Statement | None) -> in
             warnings.simplefilter("ignore")  # of variables that are not assigned yet
             frame.f_lineno = line  # type: ignore[misc]
             return 0
-    return statement.first if statement is not None and decides else -1
+    if statement is not None and decides:
+        return statement.first
+    return -1

@@ -51,7 +51,8 @@ class ForwardPatch:
 
     def __init__(self, engine: ProgramEngine) -> None:
         original = torch.nn.Module.__call__
-        transformed, traced = torch._C._functorch.peek_interpreter_stack, torch._C._get_tracing_state
+        transformed = torch._C._functorch.peek_interpreter_stack
+        traced = torch._C._get_tracing_state
         self._engine = engine
         self._within = False
         self._outer: _OuterCall | None = None
@@ -80,7 +81,8 @@ class ForwardPatch:
 
     def _is_outermost(self, module: torch.nn.Module) -> bool:
         """Return whether the program calls this module in the training thread, or an outer module calls a model."""
-        engine, outer = self._engine, self._outer
+        engine = self._engine
+        outer = self._outer
         if not training_thread.is_current():
             is_settled = engine.refused or (engine.loops.has_begun and training_thread.is_main())
             if not is_settled and torch.is_grad_enabled() and self._is_optimized(module):
@@ -179,7 +181,8 @@ class _InnerStep:
 
 
 def patch_steps(engine: ProgramEngine) -> None:
-    objects, inner = engine.objects, _InnerStep()
+    objects = engine.objects
+    inner = _InnerStep()
 
     def built(registry: WeakRegistry, made: Optimizer | LRScheduler) -> None:
         number = registry.use(made, engine.steps)
@@ -305,12 +308,17 @@ def _step(engine: ProgramEngine, inner: _InnerStep, original: Callable[..., Any]
 
     def step(self: Optimizer, *args: Any, **kwargs: Any) -> object:
         if is_compiling():
-            result = None if is_traced_whole and inner.skips_compiled else original(self, *args, **kwargs)
+            if is_traced_whole and inner.skips_compiled:
+                result = None
+            else:
+                result = original(self, *args, **kwargs)
             compiled_steps.note(self)
             return result
         if not engine.outside():
             inner.optimizer = self
-            return None if not inner.has_outer and engine.is_skipped(None) else original(self, *args, **kwargs)
+            if not inner.has_outer and engine.is_skipped(None):
+                return None
+            return original(self, *args, **kwargs)
         changing = None if calls_another else self
         has_closure = args and callable(args[0]) and not isinstance(args[0], torch.nn.Module)
         closure = kwargs.get("closure", args[0] if has_closure else None)

@@ -101,7 +101,10 @@ def move_clocks(
             if is_node(part):
                 containers.setdefault(part[0], name)
             elif type(place) is not int and (value := moved(name, part)) is not part:
-                at = node.names.index(place) if type(place) is str else list(node.places()).index(place)
+                if type(place) is str:
+                    at = node.names.index(place)
+                else:
+                    at = list(node.places()).index(place)
                 (node.values if type(place) is str else node.items)[at] = value  # type: ignore[index]
     for index, name in containers.items():  # such as a list of times
         if (node := graph[index]).kind is Kind.OBJECT and all(map(is_node, node.keys or ())):

@@ -37,14 +37,17 @@ class WeakRegistry:
         number = self._numbers.get(key)
         if number is None:
             self.count += 1
-            number = self._numbers[key] = self.count
+            number = self.count
+            self._numbers[key] = number
             self._found[number] = weakref.ref(thing, lambda _: self._drop(key, number))
         self._used[number] = step
         return number
 
     def reset(self, things: Sequence[object], used: Sequence[int]) -> None:
         """Know exactly these objects from now on, in this order. ``used``: the step of each one's last use."""
-        self._numbers, self._found, self._used = {}, {}, {}
+        self._numbers = {}
+        self._found = {}
+        self._used = {}
         for thing, step in zip(things, used, strict=True):
             self.use(thing, step)
 

@@ -89,7 +89,9 @@ def _place(innermost: FrameType) -> StackPlace:
     frame: FrameType | None = innermost
     while frame is not None:
         depths[id(frame)], frame = len(depths), frame.f_back
-    running, loops, problems = stack(innermost), [], []
+    running = stack(innermost)
+    loops = []
+    problems = []
     calls: list[Text] = []
     setup_loops = []
     setup_frames = setup_depth(running)
@@ -111,19 +113,24 @@ def _place(innermost: FrameType) -> StackPlace:
 
 def _problem(frame: FrameType, inner: Sequence[FrameType]) -> str:
     """Return what repeats the inner frames and is no loop that could be sought."""
-    code, function = frame.f_code, function_of(frame)
+    code = frame.f_code
+    function = function_of(frame)
     name = "the main module" if code.co_name == "<module>" else code.co_name
-    flow, statement = flow_of(code), function.statement_at(frame.f_lineno or 0)
+    flow = flow_of(code)
+    statement = function.statement_at(frame.f_lineno or 0)
     if code.co_name in _COMPREHENSIONS:
         return "a comprehension makes the steps"
     if not function.has_source:
-        return f"{name} has no source ({code.co_filename})" if flow.is_in_loop(frame.f_lasti) else ""
+        if flow.is_in_loop(frame.f_lasti):
+            return f"{name} has no source ({code.co_filename})"
+        return ""
     if any(loop.head < 0 for loop in function.running(frame)):
         return f"the loop in {name} has no body with lines of its own, or its source has changed"
     if is_program(code.co_filename) and any(each.f_code is code for each in inner) and not code.co_freevars:
         return f"{name} calls itself"
     loops = sum(loop.target is not None for loop in function.loops if loop.has(frame.f_lineno or 0))
-    slots, asking = flow.iterators(frame.f_lasti), flow.instructions[flow.index(frame.f_lasti)].opname
+    slots = flow.iterators(frame.f_lasti)
+    asking = flow.instructions[flow.index(frame.f_lasti)].opname
     if asking == "FOR_ITER" and frames.has_known_layout():
         iterator = frames.on_stack(frame, slots[-1])
         if not hasattr(iterator, "gi_frame"):
@@ -177,7 +184,8 @@ class LoopWatch:
         if (found := self._places.get(tuple(key))) is None:
             if len(self._places) >= MAX_PLACES:
                 self._forget_places()
-            found = self._places[tuple(key)] = _place(frame)
+            found = _place(frame)
+            self._places[tuple(key)] = found
         return found
 
     def _forget_places(self) -> None:
@@ -221,7 +229,8 @@ class LoopWatch:
     def at_step(self, frame: FrameType, watches_end: bool = False) -> bool:
         """Note an optimizer step. Return whether it is in a loop with training forwards."""
         self.has_left = False
-        place = self._last_step = self.place(frame)
+        place = self.place(frame)
+        self._last_step = place
         training = [each for each in place.loops if each.site in self._with_forwards]
         self.problem = place.problem or ("" if training else NO_LOOP)
         if not frames.has_known_layout():
@@ -229,14 +238,17 @@ class LoopWatch:
         if training:
             self._homes[training[-1].site] = training[-1]
         left: Mapping[str, object] = {}
-        depth, inner, framed = 0, None, []
+        depth = 0
+        inner = None
+        framed = []
         for each in reversed(training):
             for _ in range(each.depth - depth):
                 frame = frame.f_back  # type: ignore[assignment]
             if each.code is not inner:  # the loops of one function share its variables
                 left = _left_by_loops(frame)
             self._stepped[each.site] = left
-            depth, inner = each.depth, each.code
+            depth = each.depth
+            inner = each.code
             framed.append((frame, each.loop))
         self.training = training
         if training and watches_end and not self.problem:
@@ -283,7 +295,8 @@ class LoopWatch:
         leaving = None
         if self._exit is not None:
             leaving = self._exit.statement
-            calls, loops = tuple(statement.text for _, statement in calls_to(frame)), function_of(frame).loops
+            calls = tuple(statement.text for _, statement in calls_to(frame))
+            loops = function_of(frame).loops
             running = [each.site for each in self.place(frame).loops if each.depth and self._exit.is_inner]
             running += [Site(calls, loop.statement.text) for loop in loops if loop.has(leaving.first)]
         ended = [site for site in self._stepped if site not in running]
@@ -295,7 +308,8 @@ class LoopWatch:
 
     def stop_at_head(self, on_head: Callable[[FrameType], None]) -> None:
         """Call ``on_head`` once, when the body of a loop that makes steps begins."""
-        self._on_head, self._heads = on_head, {}
+        self._on_head = on_head
+        self._heads = {}
         for home in self._homes.values():
             self._heads.setdefault(id(home.code), set()).add(home.loop.head)
         self._tracing.start(self._choose, self._choose)

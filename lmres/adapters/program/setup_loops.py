@@ -176,7 +176,10 @@ def _loop_variables(frame: FrameType) -> dict[str, object]:
     """Return something comparable for each variable that the frame's loops assign, without keeping objects alive."""
     assigned = flow_of(frame.f_code).variables(frame.f_lasti)[0]
     names = scope_of(frame).names
-    values = frames.variables(frame, assigned) if names is None else {name: names.get(name) for name in assigned}
+    if names is None:
+        values = frames.variables(frame, assigned)
+    else:
+        values = {name: names.get(name) for name in assigned}
     return {name: value if type(value) in ATOMS else id(value) for name, value in values.items()}
 
 

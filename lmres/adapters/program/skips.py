@@ -13,7 +13,8 @@ class SkippedSteps:
     """The steps whose updates are left out, given as the first and the last of each stretch."""
 
     def __init__(self, stretches: Iterable[Sequence[int]], objects: ProgramObjects) -> None:
-        self._stretches, self._objects = [range(first, last + 1) for first, last in stretches], objects
+        self._stretches = [range(first, last + 1) for first, last in stretches]
+        self._objects = objects
         self._kept: dict[tuple[torch.nn.Module, str], torch.Tensor] = {}
 
     def __bool__(self) -> bool:

@@ -74,7 +74,9 @@ class SourceLoop:
     @property
     def names(self) -> list[str]:
         """The names in the target of a ``for`` loop."""
-        return [each.id for each in ast.walk(self.target) if isinstance(each, ast.Name)] if self.target else []
+        if not self.target:
+            return []
+        return [each.id for each in ast.walk(self.target) if isinstance(each, ast.Name)]
 
     def take_until(self, items: Iterator[object], variables: dict[str, object], is_there: Callable[[], bool]) -> bool:
         """Assign items to the target of a ``for`` loop in ``variables``, without running its body, until ``is_there``.
@@ -120,7 +122,8 @@ class Function:
         seen: dict[str, int] = {}
         for each in self.statements:
             text = _text(each.node)
-            nth = seen[text] = seen.get(text, -1) + 1
+            nth = seen.get(text, -1) + 1
+            seen[text] = nth
             of_loop = (numbers[id(each)], len(numbers)) if id(each) in numbers else ()
             each.text = Text(module, code.co_name, text, nth, *of_loop)
 
@@ -143,7 +146,10 @@ class Function:
     @functools.lru_cache(maxsize=256)  # noqa: B019 (functions are kept anyway)
     def find(self, wanted: Text) -> Statement | None:
         """Return the statement that had this text."""
-        among = [loop.statement for loop in self.loops] if wanted.count else self.statements
+        if wanted.count:
+            among = [loop.statement for loop in self.loops]
+        else:
+            among = self.statements
         if equal := [each for each in among if each.text.text == wanted.text]:
             return equal[min(wanted.nth, len(equal) - 1)]
         if wanted.count and wanted.count == len(among):
@@ -193,7 +199,9 @@ def _definition(code: CodeType) -> Any:
 
 def blocks(node: ast.stmt) -> list[list[ast.stmt]]:
     """Return the blocks of a statement that run in its frame."""
-    return [] if isinstance(node, _DEFINITIONS) else _blocks(node)
+    if isinstance(node, _DEFINITIONS):
+        return []
+    return _blocks(node)
 
 
 def _blocks(node: Any) -> list[list[Any]]:
@@ -205,7 +213,10 @@ def _blocks(node: Any) -> list[list[Any]]:
 def _statements(block: Sequence[Any], branches: dict[int, bool]) -> Iterator[Statement]:
     for node, after in zip(block, [*(each.lineno for each in block[1:]), 0], strict=True):
         inner = blocks(node)
-        last = max(node.lineno, inner[0][0].lineno - 1) if inner else node.end_lineno
+        if inner:
+            last = max(node.lineno, inner[0][0].lineno - 1)
+        else:
+            last = node.end_lineno
         yield Statement(node, node.lineno, last, branches, after)
         for each in inner:
             branch = {id(node): each is node.body} if isinstance(node, ast.If) else {}
@@ -217,13 +228,18 @@ def _text(node: ast.stmt) -> str:
         return node.name
     header = [getattr(node, name) for name in ("target", "iter", "test", "subject") if hasattr(node, name)]
     parts = map(ast.unparse, [*header, *getattr(node, "items", ())])
-    text = f"{type(node).__name__.lower()} {' in '.join(parts)}" if _blocks(node) else ast.unparse(node)
+    if _blocks(node):
+        text = f"{type(node).__name__.lower()} {' in '.join(parts)}"
+    else:
+        text = ast.unparse(node)
     return text[:MAX_TEXT]
 
 
 def _loop(statement: Statement, flow: Flow) -> SourceLoop:
-    node, listed = statement.node, flow.instructions
-    end, lines = node.body[-1].end_lineno, flow.lines
+    node = statement.node
+    listed = flow.instructions
+    end = node.body[-1].end_lineno
+    lines = flow.lines
     header = [at for at in sorted(flow.depths) if statement.first <= lines[at] <= statement.last]
     if isinstance(node, ast.For):
         asks = min((at for at in header if listed[at].opname == "FOR_ITER"), key=flow.depths.__getitem__, default=None)

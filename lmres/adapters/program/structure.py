@@ -60,11 +60,15 @@ class Stretch(NamedTuple):
 
 
 def pack(stretches: Sequence[Stretch]) -> str:
-    return base64.b64encode(zlib.compress(nodes.encode(stretches), 1)).decode() if stretches else ""
+    if not stretches:
+        return ""
+    return base64.b64encode(zlib.compress(nodes.encode(stretches), 1)).decode()
 
 
 def unpack(text: str) -> list[Stretch]:
-    return nodes.decode(zlib.decompress(base64.b64decode(text)), list[Stretch]) if text else []
+    if not text:
+        return []
+    return nodes.decode(zlib.decompress(base64.b64decode(text)), list[Stretch])
 
 
 class Structure:
@@ -99,7 +103,8 @@ class Structure:
 
     def _parts(self, walked: Walk | None) -> Iterator[tuple[str, object, bool]]:
         """Yield each part with its name, and whether it is in use. The others may be garbage."""
-        engine, seen = self._engine, set()
+        engine = self._engine
+        seen = set()
         models = [(root, used >= engine.steps - 1) for _, used, root in engine.objects.roots.all()]
         made = zip(walked.graph, walked.objects, strict=True) if walked is not None else ()
         new = (each for node, each in made if node.first is None and issubclass(type(each), torch.nn.Module))
@@ -113,8 +118,12 @@ class Structure:
 
     def changes(self, walked: Walk, route: Route, graph: bytes, first: bytes) -> list[StructureChange]:
         """Return the changes for a snapshot with this route and these graphs. Keep the stretch that has led to them."""
-        engine, last = self._engine, self._last
-        known = {each.result: each for each in last.changes} if last is not None else {}
+        engine = self._engine
+        last = self._last
+        if last is not None:
+            known = {each.result: each for each in last.changes}
+        else:
+            known = {}
         found = sorted({known.get(each.result, each) for each in self.look(walked)})  # a restore may have made them
         changes = [each for each in found if each.first != each.now]
         # A kind of object stays in the list after it has gone, so one that comes and goes costs a single stretch.
@@ -135,7 +144,8 @@ class Structure:
         """Return how this process differs from one with these changes. With new settings a part may be another one
         from the start, so it differs only if it is as it was before the change."""
         here = self.look(walked)
-        present, wanted = {each.result for each in here}, {each.result for each in changes}
+        present = {each.result for each in here}
+        wanted = {each.result for each in changes}
         texts = {each.name: each.now for each in here}
         lacking = [
             each
@@ -182,7 +192,9 @@ def _describe(part: torch.nn.Module | torch.optim.Optimizer) -> str:
         found.append(f"{len(part.param_groups)} groups")
     counted = Counter(each for each in found if not each.endswith(" "))
     listed = ", ".join(each if count == 1 else f"{count} x {each}" for each, count in counted.items())
-    return f"a {class_name(part)} ({listed})" if listed else f"a {class_name(part)}"
+    if listed:
+        return f"a {class_name(part)} ({listed})"
+    return f"a {class_name(part)}"
 
 
 def _names(hooks: Mapping[int, object]) -> Iterator[str]:
@@ -194,4 +206,6 @@ def _name(function: object) -> str:
     """Return the name of a hook; an empty one if it is ours, or only reports."""
     named = late_hooks.definition_of(function)
     is_left_out = str(named.__module__).partition(".")[0] in ("lmres", *REPORTERS)
-    return "" if is_left_out else str(getattr(named, "__qualname__", "?"))
+    if is_left_out:
+        return ""
+    return str(getattr(named, "__qualname__", "?"))

@@ -113,7 +113,10 @@ class Tuning:
                 rate = group.get("lr")
                 group.update({k: v for k, v in fresh.items() if k in keys and _is_plain(v)})
                 if "lr" in keys and isinstance(rate, float):  # the loop may have lowered it
-                    then = keys["lr"].then[number] if isinstance(keys["lr"].then, list) else keys["lr"].then
+                    if isinstance(keys["lr"].then, list):
+                        then = keys["lr"].then[number]
+                    else:
+                        then = keys["lr"].then
                     group["lr"] = fresh["lr"] if rate == then or not then else rate * fresh["lr"] / then
 
 
@@ -121,7 +124,9 @@ def _nearest(
     optimizer: Optimizer, groups: _Groups, schedules: _Schedules, options: list[tuple[int, ...]]
 ) -> tuple[int, ...]:
     """Return the first of these counts for the schedules, unless others come much nearer to the present rates."""
-    then, best, least = _factors(optimizer), options[0], math.inf
+    then = _factors(optimizer)
+    best = options[0]
+    least = math.inf
     present = [dict(group) for group in optimizer.param_groups]
     states = [(each, _state_of(each)) for each, _ in schedules]
     for goals in options if len(options) > 1 else ():
@@ -130,7 +135,8 @@ def _nearest(
         except ValueError:  # a cycle ends before that
             continue
         if (distance := math.dist(then, _factors(optimizer))) + 1e-9 < least / 2:
-            best, least = goals, distance
+            best = goals
+            least = distance
     _step_to(optimizer, present, states, tuple(0 for _ in states))
     return best
 
@@ -162,4 +168,6 @@ def _steps_of(schedule: LRScheduler) -> int:
 
 
 def _is_plain(value: Any) -> bool:
-    return all(map(_is_plain, value)) if type(value) in (list, tuple) else type(value) in (bool, int, float, str)
+    if type(value) in (list, tuple):
+        return all(map(_is_plain, value))
+    return type(value) in (bool, int, float, str)

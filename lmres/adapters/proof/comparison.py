@@ -63,7 +63,8 @@ class StepComparison:
 
     def begin(self, step: int, weights: int) -> None:
         """Note the restored step, and the hash of its weights."""
-        self.restored_step, self._restored_weights = step, weights
+        self.restored_step = step
+        self._restored_weights = weights
 
     def forget(self) -> None:
         """From here on the hashes are this process's own: on a device the two drift apart."""

@@ -108,8 +108,11 @@ class ResumeProof:
         """The other ranks have not restarted, as in quorum mode."""
         self._is_strict = settings.exact_only
         """The run ends rather than continue at a lower level."""
-        self._engine, self._hashes, self._settings = engine, hashes, settings
-        self._report, self._fail = report, fail
+        self._engine = engine
+        self._hashes = hashes
+        self._settings = settings
+        self._report = report
+        self._fail = fail
         self._comparison = StepComparison(hashes)
         self._proving: _Proving | None = None
         self._level: Literal["exact", "state"] | None = None
@@ -152,7 +155,8 @@ class ResumeProof:
             way: How this process has come to its step, for the user.
             can_read_again: Whether another attempt could take the data from their beginning instead.
         """
-        self._proving, self._sample = _Proving(way, can_read_again), (step, sample)
+        self._proving = _Proving(way, can_read_again)
+        self._sample = (step, sample)
         self._comparison.begin(step, awaited(sample))
         self._hashes.follow(step)
         if self._is_strict and self.findings.differences and not self.findings.faults:
@@ -231,7 +235,8 @@ class ResumeProof:
             after_step()
 
     def _vote(self, proving: _Proving, unseen: Sequence[str]) -> _Vote:
-        findings, step = self.findings, proving.last
+        findings = self.findings
+        step = proving.last
         may_have_other_data = step.has_other_batch or any(not each.startswith(_NO_EXCUSES) for each in unseen)
         causes = [] if self._settings.failures else findings.causes_of_other_data
         is_explained = (
@@ -254,7 +259,8 @@ class ResumeProof:
 
     def _judge(self, proving: _Proving) -> None:
         """Agree on the result of a repeated step, or of the first new one. Go on proving if another one follows."""
-        learned, step = self._engine.learned, self._comparison.restored_step
+        learned = self._engine.learned
+        step = self._comparison.restored_step
         proved_way, harmless = learned.get(PROOF, ("", ()))
         unseen = [each for each in self.findings.unseen if each not in harmless]
         vote = self._vote(proving, unseen)
@@ -273,7 +279,12 @@ class ResumeProof:
             proving.equal_steps += 1
         is_proved = proving.equal_steps >= PROOF_STEPS
         reasons = _reasons_against_exact(vote, is_proved=is_proved)
-        verified = "weights" if vote.has_same_bits else "batches" if vote.has_same_batch else "none"
+        if vote.has_same_bits:
+            verified = "weights"
+        elif vote.has_same_batch:
+            verified = "batches"
+        else:
+            verified = "none"
         if reasons or self._level == "state":
             self._lower(reasons, verified)
             return

@@ -16,8 +16,12 @@ import torch
 from lmres.adapters.runtime import device_waits
 from lmres.errors import ResumeError
 
-BEGINS, NAMES, SAVED = "lmres/begins", "lmres/names", "lmres/saved"
-FETCHING, BAD_LOSS, HAS_LOSS = "lmres/fetching", "lmres/bad loss", "lmres/has loss"
+BEGINS = "lmres/begins"
+NAMES = "lmres/names"
+SAVED = "lmres/saved"
+FETCHING = "lmres/fetching"
+BAD_LOSS = "lmres/bad loss"
+HAS_LOSS = "lmres/has loss"
 SWEEP = "lmres/sweep"
 MAX_NAMED = 16
 LATE_BY = 1.1
@@ -45,7 +49,8 @@ class Saves:
 
     def __init__(self) -> None:
         self.step = -1
-        self._last_s = self._usual_s = 0.0
+        self._last_s = 0.0
+        self._usual_s = 0.0
 
     def announce(self, step: int) -> None:
         if _rank() == 0 and has_others() and step != self.step:
@@ -55,7 +60,8 @@ class Saves:
 
     def stepped(self) -> None:
         now_s = time.monotonic()
-        took_s, self._last_s = now_s - (self._last_s or now_s), now_s
+        took_s = now_s - (self._last_s or now_s)
+        self._last_s = now_s
         is_late = took_s > self._usual_s * LATE_BY
         self._usual_s = min(took_s, self._usual_s * 1.05) if self._usual_s else took_s
         with contextlib.suppress(RuntimeError):  # the store has died with rank 0, which the agents handle
@@ -90,7 +96,8 @@ def first_texts(texts: Sequence[str], subject: str, *, is_patient: bool = False)
     each subject. Raises RuntimeError if a rank does not do so in time. ``is_patient``: see ``ask``."""
     if not has_others():
         return list(texts)
-    store, agreed = _store(), f"lmres/{subject}"
+    store = _store()
+    agreed = f"lmres/{subject}"
     keys = [f"{agreed}/{at}" for at in range(len(texts))]
     for key, text in zip(keys, texts, strict=True):
         if text:
@@ -157,14 +164,19 @@ def judges_loss() -> bool:
 
 def note_bad_loss(steps: int) -> None:
     """Tell the other ranks that the loss here was not finite after so many steps. Only the last such step is kept."""
-    known = _bad_losses[:] = [steps]
+    known = [steps]
+    _bad_losses[:] = known
     with contextlib.suppress(RuntimeError):
         text = ""
         while own() not in known[1:] and len(known) <= MAX_NAMED:
             wanted = json.dumps([*known, own()])
-            text = _store().compare_set(BAD_LOSS, text, wanted).decode() if has_others() else wanted
+            if has_others():
+                text = _store().compare_set(BAD_LOSS, text, wanted).decode()
+            else:
+                text = wanted
             found = json.loads(text)
-            known = _bad_losses[:] = found if found[0] == steps else [steps]
+            known = found if found[0] == steps else [steps]
+            _bad_losses[:] = known
 
 
 def with_bad_loss(steps: int) -> tuple[int, ...]:
@@ -173,7 +185,9 @@ def with_bad_loss(steps: int) -> tuple[int, ...]:
     with contextlib.suppress(RuntimeError):
         if has_others() and _store().check([BAD_LOSS]):
             found = json.loads(_store().get(BAD_LOSS))
-    return tuple(sorted(found[1:])) if found[:1] == [steps] else ()
+    if found[:1] == [steps]:
+        return tuple(sorted(found[1:]))
+    return ()
 
 
 def _awaited(key: str, fetching: int = 0) -> bytes:

@@ -90,12 +90,16 @@ def moved(before: Late, after: Late, ignored_ulps: int) -> int:
 
 def standing(then: int, now: int) -> int:
     """Return the bits of the tensors that have changed in one result of ``moved`` and not in the other."""
-    return then & ~now if (then ^ now) % (1 << _MARK_BITS) == 0 else 0
+    if (then ^ now) % (1 << _MARK_BITS) == 0:
+        return then & ~now
+    return 0
 
 
 def awaited(number: Number) -> int:
     """Return a hash, and wait for the device if it must."""
-    return number if isinstance(number, int) else number.number()
+    if isinstance(number, int):
+        return number
+    return number.number()
 
 
 def hash_of_batch(arguments: tuple[Sequence[object], Mapping[str, object]]) -> Number:
@@ -138,7 +142,9 @@ def _is_inexact(tensor: torch.Tensor) -> bool:
 
 def sketch_of(number: Number) -> int:
     """Return the sketch of a batch, or 0 if its hash must match exactly. It may wait for the device."""
-    return number.sketch() if isinstance(number, NoisyBatch) else 0
+    if isinstance(number, NoisyBatch):
+        return number.sketch()
+    return 0
 
 
 def is_same_batch(number: Number, kept: int) -> bool:

@@ -61,7 +61,8 @@ def deterministic() -> Iterator[None]:
     try:
         # The public function also overwrites a setting of Inductor.
         torch._C._set_deterministic_algorithms(True, warn_only=before[1] or not before[0])
-        cudnn.benchmark, cudnn.deterministic = False, True
+        cudnn.benchmark = False
+        cudnn.deterministic = True
         yield
     finally:
         cudnn.benchmark, cudnn.deterministic = flags
@@ -71,7 +72,9 @@ def deterministic() -> Iterator[None]:
 @contextlib.contextmanager
 def only_comparable() -> Iterator[None]:
     """Apply the rules of this module. Raises NotComparable."""
-    cudnn, me, alerts = torch.backends.cudnn, threading.get_ident(), []
+    cudnn = torch.backends.cudnn
+    me = threading.get_ident()
+    alerts = []
     # cuDNN's plans are cached by shapes and by the deterministic flag, however they were chosen.
     is_tuned = cudnn.benchmark and (cudnn.deterministic or torch.are_deterministic_algorithms_enabled())
     show = warnings.showwarning
@@ -96,7 +99,8 @@ def only_comparable() -> Iterator[None]:
 def check_graph(outputs: Iterable[torch.Tensor]) -> None:
     """Raise NotComparable if an autograd function has computed these outputs. It may start kernels that torch does not
     see."""
-    waiting, seen = [tensor.grad_fn for tensor in outputs], {None}
+    waiting = [tensor.grad_fn for tensor in outputs]
+    seen = {None}
     while waiting:
         if (node := waiting.pop()) in seen:
             continue
@@ -119,7 +123,8 @@ class _Kernels(TorchDispatchMode):  # type: ignore[misc]
     def __torch_dispatch__(
         self, func: OpOverload, types: object, args: Sequence[Any] = (), kwargs: dict[str, object] | None = None
     ) -> object:
-        kwargs, name = kwargs or {}, func.overloadpacket.__name__
+        kwargs = kwargs or {}
+        name = func.overloadpacket.__name__
         if func.namespace not in _NAMESPACES:
             raise NotComparable(f"{func} may use kernels that are not deterministic")
         if self._is_tuned and "convolution" in name:
@@ -133,7 +138,8 @@ class _Kernels(TorchDispatchMode):  # type: ignore[misc]
             return *found, *[None] * (len(func._schema.returns) - len(found))
         if name == "native_dropout" and args[2] is not False and args[1] < 1:
             # Torch's fused dropout names no generator. This one draws from the one that the replay seeds and restores.
-            tensor, kept = args[0], 1 - args[1]
+            tensor = args[0]
+            kept = 1 - args[1]
             mask = torch.empty_like(tensor, dtype=torch.bool).bernoulli_(kept)
             return (tensor * mask).mul_(1 / kept), mask
         return func(*args, **kwargs)
@@ -233,7 +239,9 @@ def _on_meta(value: object) -> object:
         return torch.empty_strided(value.shape, value.stride(), dtype=value.dtype, device="meta")
     if isinstance(value, torch.device):
         return torch.device("meta")
-    return None if isinstance(value, torch.Generator) else value
+    if isinstance(value, torch.Generator):
+        return None
+    return value
 
 
 def _on_devices(values: object) -> list[torch.Tensor]:

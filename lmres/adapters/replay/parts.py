@@ -105,7 +105,10 @@ class ReplayPart:
             self.stand_in = self.stand_ins.of(_source(self.framework, self.module))
             return _problem_of_stand_in(self.stand_in)
         self.gathered = self.gathered + 1 if self.framework.is_gathered(self.module) else 0
-        always = f"{SHARDED}, and its parameters stay gathered between the steps" if self.gathered > 1 else ""
+        if self.gathered > 1:
+            always = f"{SHARDED}, and its parameters stay gathered between the steps"
+        else:
+            always = ""
         return self.framework.replay_problem(self.module) or always
 
     def to_compute(self) -> Module | None:
@@ -168,7 +171,8 @@ class Parts:
         self.untraced = "the program calls several models" if len(roots) > 1 else _problem_inside(model, _obstacle)
         if self.untraced:
             return
-        parts, stand_ins = {id(module): part for part in hidden for module in part.modules}, hidden[0].stand_ins
+        parts = {id(module): part for part in hidden for module in part.modules}
+        stand_ins = hidden[0].stand_ins
         assert stand_ins is not None
         device = stand_ins.device
 
@@ -244,7 +248,8 @@ def _parts(index: int, root: Module) -> Iterator[ReplayPart]:
     obstacle = functools.cache(_obstacle)
     for name, module in inner.named_modules():
         shown = f"{index}.{name}" if index else name or type(module).__name__
-        is_layer, is_hidden = id(module) in layers, id(module) in compiled
+        is_layer = id(module) in layers
+        is_hidden = id(module) in compiled
         framework = outer if is_layer else framework_of(module)
         if not is_layer:
             if id(module) in skipped or unwrapped(module) is not module:
@@ -260,7 +265,10 @@ def _parts(index: int, root: Module) -> Iterator[ReplayPart]:
         part = ReplayPart(shown, module, framework=framework, is_compiled=is_hidden)
         source = _source(framework, module)
         if source is None or (framework is PLAIN and not (is_hidden or stand_ins.is_divided)):
-            problem = outer.replay_problem(module) if is_layer else _problem_of(framework, module)
+            if is_layer:
+                problem = outer.replay_problem(module)
+            else:
+                problem = _problem_of(framework, module)
             part.problem = COMPILED if is_hidden else problem
         elif not is_layer and (why := _problem_inside(module, obstacle)):
             part.problem = why
@@ -274,7 +282,9 @@ def _parts(index: int, root: Module) -> Iterator[ReplayPart]:
 
 def _source(framework: Framework, module: Module) -> Module | None:
     """Return the module from which a stand-in is made; None if the framework replays in its own way."""
-    return module if framework is PLAIN else framework.stand_in_for(module)
+    if framework is PLAIN:
+        return module
+    return framework.stand_in_for(module)
 
 
 def _problem_inside(module: Module, obstacle: Callable[[Module], str]) -> str:
@@ -290,7 +300,9 @@ def _obstacle(module: Module) -> str:
 
 def _problem_of_stand_in(stand_in: Module) -> str:
     other = next((each.dtype for each in stand_in.parameters() if not each.is_floating_point()), None)
-    return copies.problem_of(stand_in) if other is None else f"a parameter is a tensor of {other}"
+    if other is None:
+        return copies.problem_of(stand_in)
+    return f"a parameter is a tensor of {other}"
 
 
 def _is_compiled(module: Module) -> bool:
@@ -301,25 +313,33 @@ def _is_compiled(module: Module) -> bool:
 def _problem_of(framework: Framework, module: Module) -> str:
     """Return why this module cannot be computed separately; empty if it can."""
     parts = [part for part in module.modules() if part is not module]
-    inside = COMPILED if any(map(_is_compiled, parts)) else next((why for part in parts if (why := _wrapped(part))), "")
+    if any(map(_is_compiled, parts)):
+        inside = COMPILED
+    else:
+        inside = next((why for part in parts if (why := _wrapped(part))), "")
     if inside or any(framework_of(part) is not PLAIN for part in parts):
         return inside or SHARDED
     if framework is PLAIN:
         for parameter in module.parameters():
             if type(parameter) not in (torch.nn.Parameter, torch.Tensor):
-                return SHARDED if is_sharded(parameter) else "a parameter is of a special class"
+                if is_sharded(parameter):
+                    return SHARDED
+                return "a parameter is of a special class"
     return framework.replay_problem(module)
 
 
 def _wrapped(module: Module) -> str:
     """Return why neither this module nor its children can be computed separately; empty if they may be."""
-    own, kind = vars(module), framework_of(module).class_of(module)
+    own = vars(module)
+    kind = framework_of(module).class_of(module)
     if any(name in own or name in module._parameters or name in module._modules for name in _SHARDED):
         return SHARDED
     for base in kind.__mro__:
         where = f"{base.__module__}."
         if base.__name__ in _WRAPPERS:
-            return SHARDED if "Sharded" in base.__name__ else f"{base.__name__} communicates with other ranks"
+            if "Sharded" in base.__name__:
+                return SHARDED
+            return f"{base.__name__} communicates with other ranks"
         if where.partition(".")[0] in _LIBRARIES or (where.startswith("torch.") and not where.startswith(_TORCHS)):
             return f"{base.__name__} is not a plain module"
     if any(isinstance(value, _GROUPS) for value in own.values()):

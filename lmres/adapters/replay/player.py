@@ -142,7 +142,10 @@ class Player:
             self._parts.weigh(roots)
             left_out = [part for part in self._parts.all if part not in self._turn]
             problems = [f"{part.name}: {self._parts.problem_of(part)}" for part in left_out]
-            more = f"; and {len(problems) - MAX_REASONS} more" if len(problems) > MAX_REASONS else ""
+            if len(problems) > MAX_REASONS:
+                more = f"; and {len(problems) - MAX_REASONS} more"
+            else:
+                more = ""
             self.covered(_count(self._turn), _count(self._parts.all), "; ".join(problems[:MAX_REASONS]) + more)
             learns = self.learns or (self.learns_stand_ins and all(part.stand_ins for part in self._turn))
             self._learning = range(step, step + len(self._turn) * learns)
@@ -162,7 +165,9 @@ class Player:
             return None
         if step in self._learning:
             return self._learning.index(step)
-        return step // self.every % len(self._turn) if step % self.every == 0 else None
+        if step % self.every == 0:
+            return step // self.every % len(self._turn)
+        return None
 
     def _record_inputs(self, parts: list[ReplayPart], arguments: Arguments) -> None:
         """Record the inputs of these parts in the step that begins now."""
@@ -178,9 +183,11 @@ class Player:
     def _play(self, step: int, index: int, roots: list[Module], doubted: _Queued | None = None) -> None:
         """Compute a part, and report or queue the result. If it fails, it is no longer covered."""
         part = self._turn[index]
-        result, before = ("", "", True), (part.problem, part.lack)
+        result = ("", "", True)
+        before = (part.problem, part.lack)
         try:
-            part.problem, part.lack = part.problem or part.problem_now(), ""
+            part.problem = part.problem or part.problem_now()
+            part.lack = ""
             if not part.problem and part.device is not None:
                 if (queued := self._queue(part, step, index, roots)) is not None:
                     queued.doubted = doubted
@@ -247,7 +254,8 @@ class Player:
 
     def _arrived(self, queued: _Queued, roots: list[Module]) -> None:
         """Report a replay. If its results differ, more runs first show whether the part repeats at all."""
-        part, first = self._turn[queued.index], queued.doubted or queued
+        part = self._turn[queued.index]
+        first = queued.doubted or queued
         self._device_s += queued.times[0].elapsed_time(queued.times[1]) / 1000
         if len(set(map(str, queued.results))) == 1:
             part.has_repeated = True
@@ -257,7 +265,8 @@ class Player:
             part.has_repeated = False
             self._play(queued.step, queued.index, roots, doubted=queued)
         else:
-            before, part.problem = (part.problem, part.lack), CHANGING
+            before = (part.problem, part.lack)
+            part.problem = CHANGING
             self._report_change(part, before)
             self._report(first.step, first.index)
 

@@ -48,7 +48,8 @@ class StandIns:
     def of(self, module: nn.Module, made: dict[int, nn.Module] | None = None) -> nn.Module:
         """Return the stand-in. It shares buffers and other values with the module, so only a copy may be computed.
         ``made`` gets the stand-in of each module inside, by the id of that module."""
-        module, made = unwrapped(module), {} if made is None else made
+        module = unwrapped(module)
+        made = {} if made is None else made
         if id(module) in made:
             return made[id(module)]
         new: nn.Module = object.__new__(framework_of(module).class_of(module))
@@ -95,7 +96,9 @@ class StandIns:
 def unwrapped(module: nn.Module) -> nn.Module:
     """Return the module inside of wrappers that do not change what it computes."""
     name = next((_WRAPPERS[kind.__name__] for kind in type(module).__mro__ if kind.__name__ in _WRAPPERS), None)
-    return module if name is None else unwrapped(module._modules[name])
+    if name is None:
+        return module
+    return unwrapped(module._modules[name])
 
 
 def signature(module: nn.Module) -> Hashable:

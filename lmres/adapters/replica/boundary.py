@@ -34,7 +34,8 @@ class LiveSnapshot:
     def beside_variables(self) -> frozenset[str]:
         """Return the names of the tensors that a newcomer does not need to follow the program's variables."""
         items = dict(self._state.meta["extra_tensors"])
-        notes, variables = {items[name] for name in (GRAPH, FIRST_GRAPH, FIRST_RNG)}, set(items.values())
+        notes = {items[name] for name in (GRAPH, FIRST_GRAPH, FIRST_RNG)}
+        variables = set(items.values())
         return frozenset(
             item.name
             for item in (*self._state.shared, *self._state.own)

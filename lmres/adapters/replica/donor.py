@@ -48,13 +48,16 @@ class _Follower(Mover):
 
     def __init__(self, passes: Passes, graph: Graph, taken: TakenBatches, steps: int) -> None:
         super().__init__(passes, graph, is_others=True)
-        self._taken, self._steps = taken, steps
+        self._taken = taken
+        self._steps = steps
 
     def move(self, iterator: Any, loader: Any, place: PassPlace, state: Any = None) -> None:
-        mine, held = pass_of(iterator), self._taken.batches(iterator)
+        mine = pass_of(iterator)
+        held = self._taken.batches(iterator)
         beginning = place.made, place.first, place.sampler
         assert mine is not None
-        ahead, is_same_pass = place.delivered - mine.delivered, self._taken.beginnings.get(id(iterator)) == beginning
+        ahead = place.delivered - mine.delivered
+        is_same_pass = self._taken.beginnings.get(id(iterator)) == beginning
         self._taken.beginnings[id(iterator)] = beginning
         if is_stream(iterator):  # one that has begun again has fewer batches than steps
             reads_on = ahead >= max(0, self._steps) or (is_same_pass and ahead == 0)
@@ -79,12 +82,19 @@ class UnchangedPlaces:
 
     def add(self, captured: Captured) -> dict[int, set[object]]:
         """Look at one more state. Return the unchanged places of each of its nodes."""
-        graph, first = captured.graph, captured.first
-        scopes, indices = compare.pairs(graph, first), {id(node): index for index, node in enumerate(graph)}
+        graph = captured.graph
+        first = captured.first
+        scopes = compare.pairs(graph, first)
+        indices = {id(node): index for index, node in enumerate(graph)}
         found = {}
         for path, node in nodes.below(graph, [0]):
             index = indices[id(node)]
-            was = scopes.get(index) if node.kind is Kind.SCOPE else node.first if node.kind is Kind.OBJECT else None
+            if node.kind is Kind.SCOPE:
+                was = scopes.get(index)
+            elif node.kind is Kind.OBJECT:
+                was = node.first
+            else:
+                was = None
             before = first[was].parts() if was is not None and index else {}
             for place, part in node.parts().items() if before else ():
                 is_named = type(place) is not int and place not in self.of_loops
@@ -105,7 +115,8 @@ def is_as_before(graph: Graph, part: Any, first: Graph, was: Any) -> bool:
         return False
     if not is_node(part):
         return True
-    node, old = graph[part[0]], first[was[0]]
+    node = graph[part[0]]
+    old = first[was[0]]
     if node.kind in (Kind.TENSOR, Kind.ARRAY):
         return Described(*node.data).holds == ValueSource.CONSTANT
     parts = [*node.values, *node.items]
@@ -135,9 +146,14 @@ class DonorRules(OtherRank):
         unchanged: Mapping[int, Collection[object]] | None = None,
         lacking: Collection[str] = (),
     ) -> None:
-        mover = _Follower(contents.passes, captured.graph, taken, steps) if taken is not None else None
+        if taken is not None:
+            mover = _Follower(contents.passes, captured.graph, taken, steps)
+        else:
+            mover = None
         super().__init__(captured, contents, mover)
-        self._taken, self._unchanged, self._lacking = taken or (), unchanged or {}, lacking
+        self._taken = taken or ()
+        self._unchanged = unchanged or {}
+        self._lacking = lacking
 
     def own_nodes(self, twins: Mapping[int, int], present: Walk) -> set[int]:
         names = {name for name, item in self._captured.items.items() if item in self._lacking}

@@ -58,9 +58,12 @@ class ReplicaEngine:
     def __init__(
         self, encoded: str | None, rank: int, adapter: str | None, session: WorkerSession, counter: StepCounter
     ) -> None:
-        self._session, self._counter, self.report = session, counter, Reporter(session)
+        self._session = session
+        self._counter = counter
+        self.report = Reporter(session)
         vault: WorkerVault = NoVault()
-        settings, self.stored = _WITHOUT_VAULT, None
+        settings = _WITHOUT_VAULT
+        self.stored = None
         try:
             if encoded is not None:
                 given = ResumeSettings.decode(encoded)
@@ -79,7 +82,9 @@ class ReplicaEngine:
         self._parts.end.has_vault = not isinstance(vault, NoVault)
         self._parts.proof.judge_alone()
         self._engine = engine = self._parts.engine
-        self.ours, self.roots, self.optimizers = engine.ours, engine.objects.roots, engine.objects.optimizers
+        self.ours = engine.ours
+        self.roots = engine.objects.roots
+        self.optimizers = engine.objects.optimizers
         self._variables: OwnVariables | None = None
 
     def _fail(self, error: Exception) -> None:
@@ -90,14 +95,19 @@ class ReplicaEngine:
         if step == 1 and not engine.resume_step:  # no replica had a state: the agent reports the lost steps
             has_loaded = self._parts.saves.before_load is not None
             with engine.ours:
-                made = step_of_optimizers(engine.objects, engine.objects.roots) if has_loaded else None
+                if has_loaded:
+                    made = step_of_optimizers(engine.objects, engine.objects.roots)
+                else:
+                    made = None
             self.report.began((made or 1) - 1, loaded=has_loaded and made != 1)
         self._counter.reached(step)
 
     @property
     def steps(self) -> int:
         """The number of optimizer steps, 0 until the program trains."""
-        return self._engine.steps if self._engine.phase == "live" else 0
+        if self._engine.phase == "live":
+            return self._engine.steps
+        return 0
 
     @property
     def has_stepped(self) -> bool:
@@ -134,7 +144,8 @@ class ReplicaEngine:
         before_change: Callable[[torch.optim.Optimizer | None], None],
     ) -> None:
         """Call the first after each step, and the second before the parameters change, also without protection."""
-        self._at_boundary, self._before_change = at_boundary, before_change
+        self._at_boundary = at_boundary
+        self._before_change = before_change
         self._engine.follow_with(self)
 
     def at_boundary(self, step: int, frame: FrameType, arguments: Arguments | None) -> None:
@@ -170,12 +181,16 @@ class ReplicaEngine:
     @property
     def saved_step(self) -> int:
         """The step of the newest snapshot in the vault, -1 without one."""
-        return self._parts.checkpointer.saved_step if self.is_protected else -1
+        if self.is_protected:
+            return self._parts.checkpointer.saved_step
+        return -1
 
     @property
     def snapshot_interval(self) -> int | None:
         """The number of steps between two snapshots, None if none are taken."""
-        return self._parts.checkpointer.interval if self.is_protected else None
+        if not self.is_protected:
+            return None
+        return self._parts.checkpointer.interval
 
     def withdraw_snapshots(self, after: int) -> None:
         """Let no later process restore a snapshot of a step after this one."""
@@ -190,7 +205,8 @@ class ReplicaEngine:
 
     def begin_together(self, donors: Donors, received: DonorState | None) -> None:
         """Continue from the state that another replica has stored, or else from the one here, if there is one."""
-        stored, parts = self.stored, self._parts
+        stored = self.stored
+        parts = self._parts
         state = received.as_restored() if received is not None else stored
         if received is not None and Captured(received.as_restored()).has_graph:
             self.catch_up(donors, received)

@@ -46,15 +46,21 @@ class ManagerSnapshots:
     ) -> None:
         self._settings, self.counter = session.managed
         session.keep_for_manager(None)  # a later Manager has other steps
-        self._session, self._state, self._report = session, state, Reporter(session)
+        self._session = session
+        self._state = state
+        self._report = Reporter(session)
         self._pace = pace_of(self._settings)
         self._pause = WorkerPause(self._report, round_s=lambda: self._vault.round_s)
-        self._copier, self._max_of_ranks = Copier(), max_of_ranks
+        self._copier = Copier()
+        self._max_of_ranks = max_of_ranks
         self._retry = CaptureRetry(self._report)
         self._vault: WorkerVault = NoVault()
         self._meter: Meter | None = None
         """Set while the state is captured."""
-        self._reserved = self._step = self._measured = self._sealed = 0
+        self._reserved = 0
+        self._step = 0
+        self._measured = 0
+        self._sealed = 0
         self._loaded = (0, "", 0, 0.0)
         self._is_due = True
 
@@ -112,7 +118,8 @@ class ManagerSnapshots:
                 self._pause.pause(step, lambda: self._vault.poll_forced(step, capture, waits_for_copies=True))
         except VaultAway:  # the agent starts the next vault
             self._copier.forget_soon()
-            self._is_due, self._sealed = True, 0
+            self._is_due = True
+            self._sealed = 0
         except LmresError as error:
             if is_permanent(error):
                 self._meter = None
@@ -126,7 +133,8 @@ class ManagerSnapshots:
 
     def _capture(self, step: int, meter: Meter, state: Callable[[], object]) -> bool:
         """Copy the state into the vault, or ask for the memory. Return whether the vault has the state."""
-        began_s, vault = time.perf_counter(), self._vault
+        began_s = time.perf_counter()
+        vault = self._vault
         grant = vault.poll_grant(step)
         if grant is None and self._reserved:
             return False
@@ -135,7 +143,8 @@ class ManagerSnapshots:
         snapshot = replace(snapshot, shared=(shared,))
         layout = plan_layout(snapshot)
         if layout.own_bytes > self._reserved:
-            self._reserved, self._is_due = layout.own_bytes + layout.own_bytes // 64 + RESERVE_EXTRA_BYTES, True
+            self._reserved = layout.own_bytes + layout.own_bytes // 64 + RESERVE_EXTRA_BYTES
+            self._is_due = True
             vault.reserve(shared_bytes=layout.shared_bytes, own_bytes=self._reserved)
             return False
         assert grant is not None  # without one, no memory was requested yet
@@ -180,7 +189,8 @@ def _decode(loaded: LoadedSnapshot, present: object) -> object:
     alike = {repr(without_replica(spec_of(each))): each for each in shards}
 
     def get(item: str, into: object) -> torch.Tensor:
-        tensor, spec = loaded.tensors[item].clone(), loaded.meta["changing_items"].get(item, {}).get("shard")
+        tensor = loaded.tensors[item].clone()
+        spec = loaded.meta["changing_items"].get(item, {}).get("shard")
         if spec is None:
             return tensor
         like = alike.get(repr(without_replica(spec)))

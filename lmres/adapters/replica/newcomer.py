@@ -98,10 +98,16 @@ class Newcomer:
         fail: Callable[[ResumeError | StateError], None],
         variables: OwnVariables | None,
     ) -> None:
-        self._parts, self._donors, self._uneven = attachment, donors, ""
+        self._parts = attachment
+        self._donors = donors
+        self._uneven = ""
         engine = attachment.engine
-        self._report, self._on_failure, self._variables = report, fail, variables
-        self._stored, self._answer, self._is_together = stored, received, received is not None
+        self._report = report
+        self._on_failure = fail
+        self._variables = variables
+        self._stored = stored
+        self._answer = received
+        self._is_together = received is not None
         own = Captured(stored) if stored is not None else None
         self._own = own if own is not None and own.has_graph else None
         self._has_joined = self._is_together
@@ -121,7 +127,8 @@ class Newcomer:
         clearing.spare(engine, lambda: self._sandbox.is_in_set_up)
         engine.aim_at(received.step if received is not None else stored.step if stored is not None else 1)
         if self._own is not None:
-            notes, now = self._own.notes, dividing_time()
+            notes = self._own.notes
+            now = dividing_time()
             engine.recall(notes.learned, [*notes.lost_times, (now, now)])  # none is lost
             attachment.contents.seed_as_at_first(self._own.initial_rng)
         self._seeker = Seeker(self._route, self, self._sandbox, is_loose=False) if self._route.running else None
@@ -130,7 +137,8 @@ class Newcomer:
 
     def _join(self) -> None:
         if not self._has_joined:
-            self._answer, self._has_joined = self._donors.first(), True
+            self._answer = self._donors.first()
+            self._has_joined = True
 
     def require_even(self, problem: str) -> None:
         """Fail with this text if the program has another number of batches than its donor."""
@@ -214,7 +222,9 @@ class Newcomer:
     # -- writing the states --------------------------------------------------------------------------------------------
 
     def _end_set_up(self, frame: FrameType) -> None:
-        engine, contents, own = self._parts.engine, self._parts.contents, self._own
+        engine = self._parts.engine
+        contents = self._parts.contents
+        own = self._own
         engine.end_set_up()
         self._fresh = contents.begin(frame)
         if self._variables is not None:
@@ -246,13 +256,19 @@ class Newcomer:
         return captured
 
     def _writer(self, captured: Captured, rules: OtherRank) -> ProgramWriter:
-        parts, before_load = self._parts, self._parts.saves.before_load if isinstance(rules, OwnSlotRules) else None
-        then, now = captured.notes.set_up, parts.contents.set_up
+        parts = self._parts
+        if isinstance(rules, OwnSlotRules):
+            before_load = self._parts.saves.before_load
+        else:
+            before_load = None
+        then = captured.notes.set_up
+        now = parts.contents.set_up
         changes = Changes(then=then, now=now, before_load=before_load, is_new_job=False)
         return ProgramWriter(parts.engine, captured, parts.contents, self._fresh, changes, parts.proof, rules)
 
     def _arrive(self, frame: FrameType, arguments: Arguments | None, loop: SourceLoop | None) -> None:
-        contents, boundary = self._parts.contents, StepBoundary(self._parts, frame, arguments)
+        contents = self._parts.contents
+        boundary = StepBoundary(self._parts, frame, arguments)
         if self._seeker is not None:
             self._seeker.stop()
         self._sandbox.end()
@@ -261,11 +277,13 @@ class Newcomer:
         self._early = None
         self._donors.end_set_up()
         taken = TakenBatches(contents.walk(scopes(frame) | contents.beside() | {ARGUMENTS: arguments}), contents.passes)
-        step = own_step = 0
+        step = 0
+        own_step = 0
         if self._of_own is not None and self._own is not None:  # the state of this slot fits
             self._of_own[1].taken = taken if self._answer is not None else ()
             self._write(self._own, self._of_own[1], self._of_own[0], boundary, loop, is_complete=True)
-            step = own_step = self._own.step
+            step = self._own.step
+            own_step = step
         self._of_own = None
         if self._answer is None:  # no replica trains, and the state of this slot is the newest
             assert self._own is not None and self._stored is not None
@@ -274,13 +292,17 @@ class Newcomer:
         if own_step and not self._answer.is_complete:  # the restore has taken time
             self._answer = self._donors.next(None)
         while True:
-            began_s, answer, captured = time.perf_counter(), self._answer, self._read()
-            unchanged, ahead = self._unchanged.add(captured) if own_step else {}, captured.step - step
+            began_s = time.perf_counter()
+            answer = self._answer
+            captured = self._read()
+            unchanged = self._unchanged.add(captured) if own_step else {}
+            ahead = captured.step - step
             rules = DonorRules(captured, contents, taken, steps=ahead, unchanged=unchanged, lacking=self._lacking)
             self._write(captured, rules, self._writer(captured, rules), boundary, loop, is_complete=answer.is_complete)
             if answer.is_complete:
                 break
-            step, self._answer = captured.step, self._donors.next(time.perf_counter() - began_s)
+            step = captured.step
+            self._answer = self._donors.next(time.perf_counter() - began_s)
         if self._variables is not None:
             self._variables.put_back(frame, captured, own_step)
         self._take_part(captured, answer.as_restored(), began_s, is_at_forward=arguments is not None)
@@ -295,9 +317,13 @@ class Newcomer:
         *,
         is_complete: bool,
     ) -> None:
-        frame, arguments = boundary.frame, boundary.arguments
-        engine, contents, objects = self._parts.engine, self._parts.contents, self._parts.engine.objects
-        is_own, differences = isinstance(rules, OwnSlotRules), self._parts.proof.findings.differences
+        frame = boundary.frame
+        arguments = boundary.arguments
+        engine = self._parts.engine
+        contents = self._parts.contents
+        objects = self._parts.engine.objects
+        is_own = isinstance(rules, OwnSlotRules)
+        differences = self._parts.proof.findings.differences
         is_last = is_complete and (not is_own or self._answer is None)
         own_rng = [] if is_own else rules.own_generators()
         if loop is not None and (problem := writer.take_items(frame, loop)):
@@ -332,7 +358,9 @@ class Newcomer:
         self._donors.adopt_groups()
 
     def _take_part(self, captured: Captured, restored: Restored, began_s: float, *, is_at_forward: bool) -> None:
-        engine, contents, proof = self._parts.engine, self._parts.contents, self._parts.proof
+        engine = self._parts.engine
+        contents = self._parts.contents
+        proof = self._parts.proof
         changes = list(captured.notes.changes or ())
 
         def check_structure() -> None:  # the first step may still make a change; the donor may have other hooks
@@ -349,7 +377,11 @@ class Newcomer:
         places.note_loop(engine)
         repeats.allow(engine)
         contents.passes.drop_batches()
-        self._answer = self._own = self._stored = self._fresh = self._seeker = None
+        self._answer = None
+        self._own = None
+        self._stored = None
+        self._fresh = None
+        self._seeker = None
         numbers = [number for number, _, _ in engine.objects.optimizers.all()]
         engine.aim_at(captured.step)
         engine.count_evaluations(counts=captured.notes.evaluation_counts)

@@ -85,13 +85,21 @@ class OwnVariables:
         rank: int,
         ranks: int,
     ) -> None:
-        self._engine, self._contents, self._store, self._in_thread = parts.engine, parts.contents, program, in_thread
-        self._key, self._key_of_witness = f"variables/{rank}", f"variables/{ranks if rank < ranks else 0}"
+        self._engine = parts.engine
+        self._contents = parts.contents
+        self._store = program
+        self._in_thread = in_thread
+        self._key = f"variables/{rank}"
+        self._key_of_witness = f"variables/{ranks if rank < ranks else 0}"
         self._is_regular = rank in (0, ranks)
-        self._own, self._of_witness = _Record(), _Record()
+        self._own = _Record()
+        self._of_witness = _Record()
         self._changed: set[str] = set()
-        self._has_saved = self._is_owed = self._has_failed = False
-        self._looks, self._due_s = 0, 0.0
+        self._has_saved = False
+        self._is_owed = False
+        self._has_failed = False
+        self._looks = 0
+        self._due_s = 0.0
         self._is_written = threading.Event()
         self._is_written.set()
         before = parts.saves.on_save
@@ -107,7 +115,9 @@ class OwnVariables:
         is_due = self._has_saved or ((self._is_regular or self._is_owed) and time.monotonic() >= self._due_s)
         if not is_due or not self._is_written.is_set() or self._has_failed or not self._contents.set_up:
             return
-        began_s, self._has_saved, self._looks = time.monotonic(), False, self._looks + 1
+        began_s = time.monotonic()
+        self._has_saved = False
+        self._looks = self._looks + 1
         try:
             data = self._engine.guarded(self._record, step, frame)
         except Exception as error:  # code of the program, such as the state of a stream
@@ -122,10 +132,12 @@ class OwnVariables:
         self._is_written.wait(WAIT_S)
 
     def _record(self, step: int, frame: FrameType) -> bytes:
-        values, (_, taken) = self._values(self._walk(frame)), self._engine.learned.get(_TAKEN, (0, {}))
+        values = self._values(self._walk(frame))
+        (_, taken) = self._engine.learned.get(_TAKEN, (0, {}))
         self._changed.update(key for key, value in values.items() if xxh3_64_intdigest(value) != taken.get(key))
         sizes = {key: len(key) + len(value) for key, value in values.items() if key in self._changed}
-        kept, room = {}, MAX_BYTES if self._is_regular else MAX_BYTES_OF_OTHERS
+        kept = {}
+        room = MAX_BYTES if self._is_regular else MAX_BYTES_OF_OTHERS
         for key in sorted(sizes, key=sizes.__getitem__):
             room -= sizes[key]
             if room >= 0:
@@ -163,7 +175,9 @@ class OwnVariables:
     def _read(self, key: str) -> _Record:
         try:
             found = self._store.find(key)
-            return _Record() if found is None else msgspec.msgpack.decode(found, type=_Record)
+            if found is None:
+                return _Record()
+            return msgspec.msgpack.decode(found, type=_Record)
         except msgspec.DecodeError as error:
             log.warning("others have written where the variables of a rank are kept: %s", error)
             return _Record()
@@ -171,7 +185,8 @@ class OwnVariables:
     def put_back(self, frame: FrameType, donor: Captured, own_step: int) -> None:
         """Restore the variables, once the donor's state is in place. ``own_step``: that of this rank's own snapshot,
         if it was restored before, else 0."""
-        own, walk = self._own, self._walk(frame)
+        own = self._own
+        walk = self._walk(frame)
         graph = nodes.decode(donor.note(GRAPH), Graph)  # the write has changed ``donor.graph``
         changed = {key for key, each in _variables(graph, donor.first).items() if each.is_changed}
         digests = {key: xxh3_64_intdigest(value) for key, value in self._values(walk).items() if key in changed}
@@ -190,9 +205,13 @@ class OwnVariables:
 
 def _variables(graph: Graph, first: Graph) -> dict[str, _Variable]:
     """Return the named places in the program's own objects of the set-up. A dictionary that was empty is one value."""
-    found, twins = {}, compare.pairs(graph, first)
+    found = {}
+    twins = compare.pairs(graph, first)
     for index, path in own_paths(graph).items():
-        was = twins.get(index) if graph[index].kind is Kind.SCOPE else graph[index].first
+        if graph[index].kind is Kind.SCOPE:
+            was = twins.get(index)
+        else:
+            was = graph[index].first
         if was is not None and (graph[index].label not in _CONTAINERS or first[was].keys):
             before = first[was].parts()
             for place, part in graph[index].parts().items():

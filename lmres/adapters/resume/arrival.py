@@ -40,7 +40,9 @@ class Arrival:
     ) -> None:
         self.writer = writer or VariableWriter(attempt.captured, Mover(attempt.contents.passes, []))
         self.own_step = own_step
-        self._attempt, self._schedules, self._has_variables = attempt, schedules, writer is not None
+        self._attempt = attempt
+        self._schedules = schedules
+        self._has_variables = writer is not None
         self._own_flags: self_stop.Places | None = None
 
     def keep_own_flags(self, frame: FrameType) -> None:
@@ -55,12 +57,16 @@ class Arrival:
 
     def put_models(self, written: Mapping[str, object], left_out: list[str], *, searches: bool) -> restore.Found:
         """Restore the models, optimizers, schedulers and scalers, and return them. See ``restore.counterparts``."""
-        attempt, captured, objects = self._attempt, self._attempt.captured, self._attempt.engine.objects
-        is_taken, resharding = self.writer.has_taken, attempt.resharding
+        attempt = self._attempt
+        captured = self._attempt.captured
+        objects = self._attempt.engine.objects
+        is_taken = self.writer.has_taken
+        resharding = attempt.resharding
         found = restore.counterparts(
             captured, written, objects, searches=searches, may_unwrap=resharding is not None, is_taken=is_taken
         )
-        shards, overwritten = self.writer.shards, attempt.unread.overwritten
+        shards = self.writer.shards
+        overwritten = attempt.unread.overwritten
         restore.put(captured, found, attempt.contents, objects, shards, left_out, resharding, overwritten)
         attempt.unread.end()
         return found
@@ -70,8 +76,10 @@ class Arrival:
 
         ``has_rounds``: this attempt was to run rounds for what they build. See ``VariableWriter.write`` for the rest.
         """
-        attempt, writer = self._attempt, self.writer
-        engine, findings = attempt.engine, attempt.proof.findings
+        attempt = self._attempt
+        writer = self.writer
+        engine = attempt.engine
+        findings = attempt.proof.findings
         own_generators = (attempt.old_rank or writer).own_generators()
         self.keep_own_flags(frame)
         device_waits.wait_for_all_streams()  # the warm-up iteration may still write to what is restored now
@@ -115,7 +123,8 @@ class Arrival:
         return written
 
     def _check_structure(self, frame: FrameType, *, has_rounds: bool) -> None:
-        attempt, captured = self._attempt, self._attempt.captured
+        attempt = self._attempt
+        captured = self._attempt.captured
         if (changes := captured.notes.changes) is None:
             return
         may_differ = attempt.old_rank is not None or not self._has_variables or self.writer.has_new_settings
@@ -130,7 +139,10 @@ class Arrival:
         attempt = self._attempt
         # After a load of the program's own checkpoint, the settings may follow from its first step.
         is_known = attempt.own.before_load is None or attempt.settings.is_new_job
-        built = tuning.changes(attempt.captured.notes.set_up.built, attempt.contents.set_up.built) if is_known else []
+        if is_known:
+            built = tuning.changes(attempt.captured.notes.set_up.built, attempt.contents.set_up.built)
+        else:
+            built = []
         progress = attempt.old_rank.progress if attempt.old_rank is not None else None
         if attempt.resharding is None:
             attempt.proof.findings.differences.extend(map(str, built))
@@ -143,8 +155,10 @@ class Arrival:
             self._schedules.apply(built, tuning.EpochChange(1, self.writer.mover.stretch))
 
     def _note_findings(self, *, is_unsought: bool) -> None:
-        attempt, notes = self._attempt, self._attempt.captured.notes
-        differences, excuses = attempt.proof.findings.differences, attempt.proof.findings.excuses
+        attempt = self._attempt
+        notes = self._attempt.captured.notes
+        differences = attempt.proof.findings.differences
+        excuses = attempt.proof.findings.excuses
         if attempt.resharding is not None:
             differences.insert(0, f"{attempt.resharding.change}, so the global batch and the data order may differ")
         if is_unsought:

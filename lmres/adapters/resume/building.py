@@ -78,14 +78,21 @@ class Builder:
     def __init__(
         self, attempt: ResumeAttempt, seeker: Seeker, final: ProgramWriter, failing: _Failing, own_step: int
     ) -> None:
-        engine, captured = attempt.engine, attempt.captured
+        engine = attempt.engine
+        captured = attempt.captured
         self.writer = final
         """Writes the snapshot to which the seeker leads now."""
         self.steps = 0
         """The steps that the rounds have made."""
-        self._attempt, self._engine, self._captured, self._seeker = attempt, engine, captured, seeker
-        self._contents, self._sandbox = attempt.contents, attempt.sandbox
-        self._final, self._failing, self._own_step = final, failing, own_step
+        self._attempt = attempt
+        self._engine = engine
+        self._captured = captured
+        self._seeker = seeker
+        self._contents = attempt.contents
+        self._sandbox = attempt.sandbox
+        self._final = final
+        self._failing = failing
+        self._own_step = own_step
         self.rounds = RoundRunner(engine, seeker, captured.route, self._go_on)
         self._stretch: Stretch | None = None
         self._later: list[Stretch] | None = None
@@ -103,13 +110,17 @@ class Builder:
         has_parameters = any(issubclass(type(each), torch.nn.Parameter) for each in fresh.objects)
         if not (has_parameters or self._engine.objects.optimizers) and len(self._captured.route.running) > 1:
             self._has_own_model = True  # that of the first fold or trial, which the earlier baseline has
-        room, numpy = KEPT_BYTES, sys.modules.get("numpy")
+        room = KEPT_BYTES
+        numpy = sys.modules.get("numpy")
         for each in fresh.objects:  # before any rank begins a round, since ranks may share a mapped file
             if numpy and type(each) in (numpy.ndarray, numpy.memmap) and each.flags.writeable and each.nbytes <= room:
                 room -= each.nbytes
                 self._arrays.append((each, numpy.array(each)))
-        attempt, final, lessons = self._attempt, self._final, self._attempt.hashes.lessons.before
-        learned, failures = self._engine.learned, attempt.settings.failures
+        attempt = self._attempt
+        final = self._final
+        lessons = self._attempt.hashes.lessons.before
+        learned = self._engine.learned
+        failures = attempt.settings.failures
         has_failed = bool(failures and (lessons.get("in_round") or lessons.get("other_structure")))
         is_at_step = self._own_step == self._captured.step
         may_train_on = not is_at_step and (failures or final.has_new_settings)
@@ -147,7 +158,8 @@ class Builder:
         self._sandbox.begin_round()
         if (compiler := sys.modules.get("torch._dynamo.callback")) is not None and self._later is None:
             ours, callbacks = self._engine.ours, compiler.callback_handler  # a traced compiler is several times slower
-            begin, end = (lambda *_: ours.__enter__()), (lambda *_: ours.__exit__())
+            begin = lambda *_: ours.__enter__()
+            end = lambda *_: ours.__exit__()
             self._compiling.callback(callbacks.remove_start_callback, callbacks.register_start_callback(begin))
             self._compiling.callback(callbacks.remove_end_callback, callbacks.register_end_callback(end))
         self.rounds.begin(steps, until)
@@ -182,13 +194,17 @@ class Builder:
             self._sandbox.end_round()
             self._keep_classes(running[-1][0])
             self._engine.count_evaluations(counts=self._captured.notes.evaluation_counts)
-            made = self._stretch.end_step if self._stretch is not None else self._own_step
+            if self._stretch is not None:
+                made = self._stretch.end_step
+            else:
+                made = self._own_step
             is_same_round = self._later is None and self._has_own_model
             if self._later is None:
                 self._later = self._lacking(running[-1][0])
             self._stretch = self._later.pop(0) if self._later else None
             if self._stretch is not None:
-                self.writer, is_same_round = self._final.for_stretch(_Earlier(self._captured, self._stretch)), False
+                self.writer = self._final.for_stretch(_Earlier(self._captured, self._stretch))
+                is_same_round = False
             else:
                 self._finish()
                 is_same_round = is_same_round or self._is_in_captured_round(running, made)
@@ -221,7 +237,10 @@ class Builder:
         notes = self._captured.notes
         changes = notes.changes or ()
         lacks = self._contents.other_structure(changes, frame, has_new_settings=self._final.has_new_settings)
-        mine = notes.learned.get(structure.BUILDING, "") if lacks or self._lacks_objects(frame) else ""
+        if lacks or self._lacks_objects(frame):
+            mine = notes.learned.get(structure.BUILDING, "")
+        else:
+            mine = ""
         (packed,) = ranks.first_texts([mine], "stretches", is_patient=True)
         since = notes.learned.get(ROUND_BEGAN, 0) if self._has_own_model else 0
         return [each for each in structure.unpack(packed) if each.step >= since]
@@ -245,7 +264,9 @@ class Builder:
         objects = self._engine.objects
         held = {f"{BESIDE}{at}": each for at, each in enumerate(objects.roots)}
         self._final.fill_in_place(list(_built(self._contents.walk(held, []), self._batches)))
-        self.writer, self._arrays, self._batches = self._final, [], []
+        self.writer = self._final
+        self._arrays = []
+        self._batches = []
         self._seeker.show_loops(None)
 
 
@@ -270,9 +291,11 @@ def _has_memory(value: Any) -> bool:
 
 def _makes_model(captured: Captured) -> bool:
     """Return whether a loop, or the code between two loops, has made all parameters that are trained now."""
-    graph, used = captured.graph, captured.notes.used["roots"]
+    graph = captured.graph
+    used = captured.notes.used["roots"]
     roots = [graph[0].parts()[f"{BESIDE}roots {at}"] for at, step in enumerate(used) if step >= captured.step - 1]
-    waiting, parameters = [graph[part[0]] for part in roots], []
+    waiting = [graph[part[0]] for part in roots]
+    parameters = []
     for node in waiting:  # the list grows
         members = [(name, graph[part[0]]) for name, part in node.parts().items() if nodes.is_node(part)]
         waiting += [each for name, each in members if str(name)[0] == "/"]
@@ -284,9 +307,11 @@ class _Earlier(Captured):
     """The variables at the beginning of a stretch. It has no tensors."""
 
     def __init__(self, later: Captured, stretch: Stretch) -> None:
-        self.step, self.loaded = stretch.step, later.loaded
+        self.step = stretch.step
+        self.loaded = later.loaded
         self.notes = dataclasses.replace(later.notes, route=stretch.route, settings={}, taken=())
-        self.graph, self.first = nodes.decode(stretch.graph, Graph), nodes.decode(stretch.first, Graph)
+        self.graph = nodes.decode(stretch.graph, Graph)
+        self.first = nodes.decode(stretch.first, Graph)
 
     def tensors(self) -> tuple[dict[str, torch.Tensor], dict[str, list[int]]]:
         return {}, {}
@@ -302,7 +327,9 @@ class RoundRunner:
 
     def __init__(self, engine: ProgramEngine, seeker: Seeker, route: Route, on_over: Callable[[Loops], bool]) -> None:
         self._sites = (*route.running, *route.ended)
-        self._engine, self._seeker, self._on_over = engine, seeker, on_over
+        self._engine = engine
+        self._seeker = seeker
+        self._on_over = on_over
         self._last_step = 0
         self._until: Site | None = None
         self._loops: Sequence[Running] = ()
@@ -313,7 +340,9 @@ class RoundRunner:
 
     def begin(self, steps: int = 1, until: Site | None = None) -> None:
         """Let the program make so many steps. With ``until`` it then runs on to the head of that loop."""
-        self._last_step, self._until, self._loops = self._engine.rounds.count + steps, until, ()
+        self._last_step = self._engine.rounds.count + steps
+        self._until = until
+        self._loops = ()
         self._engine.ours.watch(self._seeker.keep_tracing)
         self._seeker.let_run(self._follow)
 
@@ -331,7 +360,10 @@ class RoundRunner:
     def _follow(self, frame: FrameType) -> None:
         """Handle the beginning of a line in a function on the route."""
         if self._outermost is None and self._loops and self._is_over(frame):
-            loops = self._loops if self._until is None else self._engine.loops.place(frame).loops
+            if self._until is None:
+                loops = self._loops
+            else:
+                loops = self._engine.loops.place(frame).loops
             by_code = {each.f_code: each for each in stack(frame)}
             running = [(by_code[each.code], each) for each in loops if each.code in by_code]
             if self._on_over(running) and running[-1][0] is frame and running[-1][1].loop.has(frame.f_lineno):
@@ -405,7 +437,8 @@ class RoundRunner:
             return
         is_in_training = False
         for each in stack(frame):
-            loops, flow = function_of(each).running(each), flow_of(each.f_code)
+            loops = function_of(each).running(each)
+            flow = flow_of(each.f_code)
             of_training = (at for at, loop in enumerate(loops, 1) for site in self._sites if is_loop(site, each, loop))
             outer = max(of_training, default=0)
             is_in_training |= outer > 0
@@ -433,7 +466,8 @@ def _head_line(frame: FrameType, loop: SourceLoop) -> int:
 
 def _open_blocks(frame: FrameType) -> dict[int, Callable[..., object]]:
     """Return the ``__exit__`` of each ``with`` block that this frame is in, by its slot on the stack."""
-    flow, found = flow_of(frame.f_code), {}
+    flow = flow_of(frame.f_code)
+    found = {}
     held = [frames.on_stack(frame, slot) for slot in range(flow.depths[flow.index(frame.f_lasti)])]
     for at, each in enumerate(held):
         if getattr(each, "__name__", "") == "__exit__":  # since Python 3.14 its object has a slot of its own
@@ -444,7 +478,8 @@ def _open_blocks(frame: FrameType) -> dict[int, Callable[..., object]]:
 def _is_between_statements(frame: FrameType) -> bool:
     """Return whether the stack has only what loops and unfinished ``with`` blocks keep there. From other places Python
     3.10 jumps with a wrong stack, and 3.12 to the end of the loop."""
-    flow, blocks = flow_of(frame.f_code), _open_blocks(frame)
+    flow = flow_of(frame.f_code)
+    blocks = _open_blocks(frame)
     depth = flow.depths[flow.index(frame.f_lasti)]
     kept = len(flow.iterators(frame.f_lasti)) * ITERATOR_SLOTS
     kept += len(blocks) * (2 if sys.version_info >= (3, 14) else 1)
@@ -455,7 +490,8 @@ def _is_between_statements(frame: FrameType) -> bool:
 def _jump(frame: FrameType, line: int) -> None:
     """Jump to a line, and leave the ``with`` blocks on the way. Of the places of a line, Python takes the one with the
     deepest stack that fits."""
-    flow, blocks = flow_of(frame.f_code), _open_blocks(frame)
+    flow = flow_of(frame.f_code)
+    blocks = _open_blocks(frame)
     with warnings.catch_warnings(), contextlib.suppress(ValueError):  # the seeker then finds the next head, or fails
         warnings.simplefilter("ignore")  # of variables that are not assigned yet
         frame.f_lineno = line  # type: ignore[misc]

@@ -25,7 +25,9 @@ from lmres.adapters.variables.frames import MISSING
 
 Sort = Literal["process", "name", "loaded", "setting"]
 _STAMP = re.compile(r"\d{3}|[0-9a-f]{8}|\d+[-_:]\d+")
-_ADDRESSES, _UNIX_TIMES, _UNIX_MS = (1 << 44, 1 << 63), (1.5e9, 4e9), (1.5e12, 4e12)
+_ADDRESSES = (1 << 44, 1 << 63)
+_UNIX_TIMES = (1.5e9, 4e9)
+_UNIX_MS = (1.5e12, 4e12)
 _AT_A_FRESH_START = (None, 0, -1, math.inf, -math.inf)
 MIN_TELLING = 4
 
@@ -43,14 +45,16 @@ class Changes:
     @property
     def lives(self) -> list[tuple[Any, Any]]:
         """The values that identify the two processes, as texts and as numbers."""
-        then, now = self.then.life, self.now.life
+        then = self.then.life
+        now = self.now.life
         texts = [(then[key], now[key]) for key in then.keys() & now.keys() if then[key] != now[key]]
         return [*texts, *((int(a), int(b)) for a, b in texts if a.isdigit() and b.isdigit())]
 
     @property
     def typed(self) -> list[VariableDifference]:
         """The numbers of the command line that differ."""
-        then, now = self.then.numbers, self.now.numbers
+        then = self.then.numbers
+        now = self.now.numbers
         return [VariableDifference(key, then.get(key, MISSING), now[key]) for key in now if then.get(key) != now[key]]
 
     def has_read_step(self, found: Collection[VariableDifference]) -> bool:
@@ -60,7 +64,8 @@ class Changes:
         return then != now and any(pair in ((then, now), (then + 1, now + 1)) for pair in pairs)
 
     def sort(self, found: VariableDifference) -> Sort:
-        a, b = found.then, found.now
+        a = found.then
+        b = found.now
         if type(b) in (int, float) and any(b == each.now for each in self.typed):
             return "setting"
         is_text = type(a) is type(b) is str
@@ -68,7 +73,9 @@ class Changes:
             return "process" if (a, b) in self.lives else "name"
         if not found.is_own or self._is_of_process(found):
             return "process"
-        return "loaded" if self.before_load is not None else "setting"
+        if self.before_load is not None:
+            return "loaded"
+        return "setting"
 
     def settled(self, found: Iterable[VariableDifference], sort: Sort) -> list[VariableDifference]:
         """Return the differences of this sort among the values that the loop had not changed."""
@@ -97,7 +104,8 @@ class Changes:
         return [each for each in found if each.is_settled and is_data(each)]
 
     def _is_of_process(self, found: VariableDifference) -> bool:
-        a, b = found.then, found.now
+        a = found.then
+        b = found.now
         if b is MISSING:  # the first round of a loop has made it, such as a function
             return not str(a).startswith(("a tensor", "an array"))
         if isinstance(a, Description):

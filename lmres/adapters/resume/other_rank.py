@@ -44,7 +44,8 @@ class OtherRank:
         self.mover = mover or Mover(contents.passes, captured.graph, is_others=True)
         self.heads: list[Head] = []
         """The running loops that the writer has met on the way to the captured one, outermost first."""
-        self._captured, self._contents = captured, contents
+        self._captured = captured
+        self._contents = contents
 
     def own_generators(self) -> list[Callable[[], object]]:
         """Return what sets those generators of the process to their present state that this rank must keep."""
@@ -59,7 +60,9 @@ class OtherRank:
         graph.append(GraphNode(Kind.INERT, ""))
         own = {stays}
         for index, twin in twins.items():
-            node, here, live = graph[index], present.graph[twin], present.objects[twin]
+            node = graph[index]
+            here = present.graph[twin]
+            live = present.objects[twin]
             if self._is_own(node, here, live):
                 own.add(index)
             elif node.kind is here.kind is Kind.ITERATOR and node.items and here.items:
@@ -72,7 +75,8 @@ class OtherRank:
     def _is_own(self, node: GraphNode, here: GraphNode, live: object) -> bool:
         if node.kind is Kind.STATE and (isinstance(live, torch.Generator) or rng.is_generator(live)):
             if node.first is not None and here.first is not None:
-                node, here = self._captured.first[node.first], self._contents.baseline.graph[here.first]
+                node = self._captured.first[node.first]
+                here = self._contents.baseline.graph[here.first]
             return _origin(node) != _origin(here)
         return node.kind is Kind.FILE or (is_made_data(node) and self._is_taken(live))
 

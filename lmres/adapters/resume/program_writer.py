@@ -88,8 +88,12 @@ class ProgramWriter(VariableWriter):
         self.written: dict[str, Any] = {}
         """What the last write has returned."""
         self.at_set_up = list(compare.differences(captured.graph, captured.first, fresh.graph))
-        self._captured, self._contents, self._changes, self._fresh = captured, contents, changes, fresh
-        self._findings, self._other = proof.findings, other
+        self._captured = captured
+        self._contents = contents
+        self._changes = changes
+        self._fresh = fresh
+        self._findings = proof.findings
+        self._other = other
         settings = changes.settled(self.at_set_up, "setting")
         self._has_read_step = changes.has_read_step(self.at_set_up)
         self.has_new_settings = bool(settings or changes.typed) and not self._has_read_step
@@ -123,8 +127,12 @@ class ProgramWriter(VariableWriter):
     def after_set_up(cls, attempt: ResumeAttempt, frame: FrameType, fresh: Walk, changes: Changes) -> ProgramWriter:
         if attempt.settings.is_new_job:
             restore.check_model(attempt.captured, fresh.graph)
-        captured, names = attempt.captured, ranks.told_names() if attempt.asks_rank_0 else ()
-        engine, contents, other, is_last = attempt.engine, attempt.contents, attempt.old_rank, attempt.settings.direct
+        captured = attempt.captured
+        names = ranks.told_names() if attempt.asks_rank_0 else ()
+        engine = attempt.engine
+        contents = attempt.contents
+        other = attempt.old_rank
+        is_last = attempt.settings.direct
         return cls(engine, captured, contents, fresh, changes, attempt.proof, other, is_last, names)
 
     def compare_jobs(self, job_began_s: float) -> Sequence[compare.VariableDifference]:
@@ -150,11 +158,15 @@ class ProgramWriter(VariableWriter):
     def for_stretch(self, earlier: Captured) -> ProgramWriter:
         """Return a writer that sets the counters and the loops as they were in an earlier snapshot, perhaps of another
         rank. All that trains stays as it is, and so do streams."""
-        made, graph = copy.copy(self), earlier.graph
+        made = copy.copy(self)
+        graph = earlier.graph
         stays = {at for at, node in enumerate(graph) if node.kind in _NOT_OF_STRETCH or node.data == views.NAMED}
         stays |= {at for at, node in enumerate(graph) if "training" in node.names or "param_groups" in node.names}
         stays |= {at for at, node in enumerate(graph) if node.kind is Kind.PASS and not PassPlace(*node.data).length}
-        made.written, made._captured, made._other, made._taken = {}, earlier, None, ()
+        made.written = {}
+        made._captured = earlier
+        made._other = None
+        made._taken = ()
         made.mover = Mover(self._contents.passes, graph, reads_again=True)
         made._rules = WriteRules(
             own=stays, overrules=self._changes.overrules, move_pass=made.mover, makes_objects=False
@@ -195,7 +207,8 @@ class ProgramWriter(VariableWriter):
         if not self.has_new_settings:  # the next loop's length may follow from restored values
             self._rules.has_new_length = False
         self.write_early(frame, is_deep=is_deep)
-        scope, node = scope_of(frame), self._scope(frame)
+        scope = scope_of(frame)
+        node = self._scope(frame)
         left = self.written[LEFT][number] if is_deep else {}
         stored = set(stored_names(loop.statement.node))
         is_running = node is not None and not any(
@@ -211,10 +224,12 @@ class ProgramWriter(VariableWriter):
 
     def rounds_ahead(self, frame: FrameType, loop: SourceLoop) -> int:
         """Return by how many rounds the program's first loop begins after the captured round."""
-        node, name = self._scope(frame), getattr(loop.target, "id", "")
+        node = self._scope(frame)
+        name = getattr(loop.target, "id", "")
         if self.written or node is None or not node.items:
             return 0
-        then, now = node.parts().get(name, MISSING), scope_of(frame).variables().get(name, MISSING)
+        then = node.parts().get(name, MISSING)
+        now = scope_of(frame).variables().get(name, MISSING)
         is_counted = self._captured.graph[node.items[0][0]].kind is Kind.ITERATOR and type(then) is type(now) is int
         slots = flow_of(frame.f_code).iterators(frame.f_lasti)
         if is_counted and slots and type(frames.on_stack(frame, slots[0])) is RANGE_ITERATOR:
@@ -223,14 +238,18 @@ class ProgramWriter(VariableWriter):
 
     def is_in_round(self, frame: FrameType, loop: SourceLoop) -> bool | None:
         """Return whether the variables of a ``for`` loop have their captured values. None: they do not show that."""
-        node, present = self._scope(frame), scope_of(frame).variables()
+        node = self._scope(frame)
+        present = scope_of(frame).variables()
         parts = node.parts() if node is not None else {}
         plain = [name for name in loop.names if name in parts and type(present.get(name)) in (int, str)]
-        return all(nodes.same(parts[name], present[name]) for name in plain) if plain else None
+        if not plain:
+            return None
+        return all(nodes.same(parts[name], present[name]) for name in plain)
 
     def replace_nothing(self, frame: FrameType) -> None:
         """Give the variables that a refused call has filled their captured values."""
-        scope, node = scope_of(frame), self._scope(frame)
+        scope = scope_of(frame)
+        node = self._scope(frame)
         for name, value in scope.variables().items():
             if value is NOTHING and node is not None and name in node.names:
                 made = self._writer.make(node.parts()[name])
@@ -240,12 +259,17 @@ class ProgramWriter(VariableWriter):
     def take_items(self, frame: FrameType, loop: SourceLoop, *, is_last: bool = False) -> str:
         """Move a loop whose iterator cannot be seen into: take its items up to the captured one, without its body.
         Return why it is not at its place, or an empty text."""
-        graph, node, slots = self._captured.graph, self._scope(frame), flow_of(frame.f_code).iterators(frame.f_lasti)
+        graph = self._captured.graph
+        node = self._scope(frame)
+        slots = flow_of(frame.f_code).iterators(frame.f_lasti)
         around = [each for each in function_of(frame).loops if each.target and each.has(loop.statement.first)]
         slots = slots[: len(around)]  # after a round, the frame may still be in an inner loop
         if node is None:
             return ""
-        iterator = node.items[len(slots) - 1] if loop.target and 0 < len(slots) <= len(node.items) else None
+        if loop.target and 0 < len(slots) <= len(node.items):
+            iterator = node.items[len(slots) - 1]
+        else:
+            iterator = None
         if self._other is not None:
             self._other.heads.append(Head(loop, node, iterator))
         if loop.target is None or iterator is None or not hides(graph, iterator):
@@ -285,13 +309,16 @@ class ProgramWriter(VariableWriter):
         return next((path for path, node in nodes.below(graph, [0]) if node is graph[then.node]), "a source")
 
     def read_again(self, frame: FrameType, own_step: int, alive: Callable[[], None]) -> None:
-        graph, sources, findings = self._captured.graph, self._contents.sources, self._findings
+        graph = self._captured.graph
+        sources = self._contents.sources
+        findings = self._findings
         due = [each for each in self._taken if self._must_read(each) and each.node not in self._rules.own]
         present = self._contents.walk(scopes(frame)) if due else self._fresh
         twins = compare.pairs(graph, present.graph) if due else {}
         drawn_from: set[int] = set()
         for then in (each for each in due if each.node in twins):
-            source, name = present.objects[twins[then.node]], self._name(then)
+            source = present.objects[twins[then.node]]
+            name = self._name(then)
             is_filled_early = opaque.is_queue(graph[then.node])  # its producer has begun before the restore
             if own_step and is_filled_early:
                 findings.causes_of_other_data.append(OWN_CHECKPOINT_MOVED_DATA)
@@ -309,7 +336,8 @@ class ProgramWriter(VariableWriter):
                 findings.faults.append(problem or f"{name} is past its place")
             if doubt:
                 findings.unseen.append(doubt)
-            self._rules.own, self.has_read = {*self._rules.own, then.node}, True
+            self._rules.own = {*self._rules.own, then.node}
+            self.has_read = True
 
     def write(self, frame: FrameType, arguments: Arguments | None, *, moves: bool) -> dict[str, Any]:
         self._rules.is_at_forward = arguments is not None
@@ -317,7 +345,8 @@ class ProgramWriter(VariableWriter):
         self._adapt_to(self._contents.walk(self._roots(frame, arguments)), frame, moves=moves)
         self.written = self._writer.write(self._roots(frame, arguments))
         # The program may wait for a thread later, so a variable in which the loop had put an inert object must exist.
-        graph, held = self._captured.graph, self._captured.graph[0].parts()
+        graph = self._captured.graph
+        held = self._captured.graph[0].parts()
         for name, scope in scopes(frame).items():
             present = scope.variables()
             for variable, part in graph[held[name][0]].parts().items() if name in held else ():
@@ -328,9 +357,12 @@ class ProgramWriter(VariableWriter):
 
     def _adapt_to(self, present: Walk, frame: FrameType, *, moves: bool) -> None:
         """Fit the graph and the rules to what this process has now."""
-        graph, first, rules = self._captured.graph, self._captured.first, self._rules
+        graph = self._captured.graph
+        first = self._captured.first
+        rules = self._rules
         clocked = functools.cache(lambda: Clocked(frame, present))  # needed only if some value could be a time
-        then, is_new_job = self._captured.notes.lifetime, self._changes.is_new_job
+        then = self._captured.notes.lifetime
+        is_new_job = self._changes.is_new_job
         process.move_clocks(graph, first, then, lambda name: clocked().unit(name), is_new_job=is_new_job)
         twins = compare.pairs(graph, present.graph)
         if not moves:
@@ -349,7 +381,10 @@ class ProgramWriter(VariableWriter):
             self._writer.write_states(self._roots(frame, arguments), {where: each for each, where in pairs})
 
     def check(self, frame: FrameType, arguments: Arguments | None, *, moves: bool) -> None:
-        captured, findings, changes, mover = self._captured, self._findings, self._changes, self.mover
+        captured = self._captured
+        findings = self._findings
+        changes = self._changes
+        mover = self.mover
         if self._other is not None:  # much follows from the number of ranks
             return
         with self._contents.shown():
@@ -357,7 +392,10 @@ class ProgramWriter(VariableWriter):
         graphs = captured.graph, captured.first, now.graph
         found = list(compare.differences(*graphs, self._rules.own, self._writer.lost, findings.unseen))
         updated = captured.notes.updated
-        twins = compare.pairs(captured.graph, now.graph) if self._taken or updated else {}
+        if self._taken or updated:
+            twins = compare.pairs(captured.graph, now.graph)
+        else:
+            twins = {}
         self._contents.note_updated(now, {key: twins[at] for key, at in updated if at in twins})
         if moves and arguments is None:
             placed = [each.node for each in self._taken if each.node in self._rules.own or not self._must_read(each)]

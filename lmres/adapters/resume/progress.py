@@ -86,11 +86,14 @@ class Progress:
         self.left: tuple[int, int] | None = None
         """The most steps that the loops had left, and have now."""
         self.counters: list[compare.VariableDifference] = []
-        self._captured, self._heads, self._ratio = captured, heads, ratio
+        self._captured = captured
+        self._heads = heads
+        self._ratio = ratio
 
     def convert(self, twins: Mapping[int, int], present: Walk, fresh: Graph) -> None:
         """``twins``: the node in ``present`` of each captured one. ``fresh``: this process's baseline."""
-        graph, numbers = self._captured.graph, list(_numbers(self._captured, twins, present.graph))
+        graph = self._captured.graph
+        numbers = list(_numbers(self._captured, twins, present.graph))
         ranges = [_range_of(graph, twins, present.graph, head.iterator) for head in self._heads]
         found = (self._rounds(head, *each) for head, each in zip(self._heads, ranges, strict=True) if each is not None)
         rounds = next(filter(None, found), None)
@@ -115,17 +118,21 @@ class Progress:
         """Return None for a loop over epochs, and for one whose length the user has changed. ``node``, ``mine``: what
         is left of the captured range, and of this rank's after its first item."""
         rest = range(*node.data)
-        value, first = rest.start - rest.step, mine.start - mine.step
+        value = rest.start - rest.step
+        first = mine.start - mine.step
         is_of_steps = head is self._heads[-1] or any(map(_COUNTER.search, head.loop.names))
         if not is_of_steps or min(rest.step, mine.step) < 1 or min(value, first) < 0:
             return None
         origin = 1 if first == mine.step == 1 else 0
-        done, whole = (value - origin) // rest.step, range(origin + first % mine.step, mine.stop, mine.step)
+        done = (value - origin) // rest.step
+        whole = range(origin + first % mine.step, mine.stop, mine.step)
         length = done + 1 + len(rest)
         if length == len(whole):
             return _Rounds(head, node, done, length, whole, 1)
         has_followed = _is_rounded(len(whole), length, self._ratio) or _is_near(len(whole) / length, self._ratio)
-        return _Rounds(head, node, done, length, whole, self._ratio) if has_followed else None
+        if not has_followed:
+            return None
+        return _Rounds(head, node, done, length, whole, self._ratio)
 
     def _move_pass(
         self, twins: Mapping[int, int], present: Walk, rounds: _Rounds | None
@@ -135,17 +142,25 @@ class Progress:
         running = []
         for index, node in enumerate(self._captured.graph):
             if node.kind is Kind.PASS and (twin := twins.get(node.parts()["loader"][0])) is not None:
-                place, loader = PassPlace(*node.data), present.objects[twin]
+                place = PassPlace(*node.data)
+                loader = present.objects[twin]
                 mine = pass_of(present.objects[twins[index]]) if index in twins else None
-                ahead = mine.delivered if mine is not None and mine.loader() is loader and not mine.is_over else 0
+                if mine is not None and mine.loader() is loader and not mine.is_over:
+                    ahead = mine.delivered
+                else:
+                    ahead = 0
                 is_running = place.length and (ahead or not place.is_over)
                 if is_running and isinstance(loader, DataLoader) and length_of(loader):
                     running.append((node, place, loader, ahead))
         if not running:
             return None, 0
         node, place, loader, ahead = max(running, key=lambda each: each[1].length)
-        length, share = length_of(loader), self._share(place, loader)
-        unit = math.ceil(place.length / rounds.length) if rounds is not None and rounds.ratio != 1 else 0
+        length = length_of(loader)
+        share = self._share(place, loader)
+        if rounds is not None and rounds.ratio != 1:
+            unit = math.ceil(place.length / rounds.length)
+        else:
+            unit = 0
         ahead = ahead if ahead <= unit + _AHEAD else 1  # the program has left out batches by itself
         done = max(0, place.delivered + (1 if place.is_over else 0) - ahead)
         unit = unit if rounds is not None and done == rounds.done * unit and rounds.length <= place.length else 0
@@ -171,7 +186,8 @@ class Progress:
             new_done = math.floor(done * ratio + 1e-9)
         else:
             new_done = self.stretch.new_done // unit if unit else self.stretch.count(done)
-        new_done, (start, _, step) = min(new_done, len(whole) - 1), node.data
+        new_done = min(new_done, len(whole) - 1)
+        (start, _, step) = node.data
         if ratio != 1 or step != whole.step:
             node.data = [whole[new_done] + whole.step, whole.stop, whole.step]
             for name in [name for name in head.loop.names if head.scope.parts().get(name) == start - step][-1:]:
@@ -185,7 +201,10 @@ class Progress:
         outer = ranges[0] if len(ranges) == 2 else None
         if inner is not None and (len(ranges) == 1 or outer is not None):
             then = range(*outer[0].data) if outer is not None else range(0)
-            now = range(then.start, outer[1].stop, then.step) if outer is not None else then
+            if outer is not None:
+                now = range(then.start, outer[1].stop, then.step)
+            else:
+                now = then
             left_then = round((len(then) + 1) * inner.length) - inner.done
             self.left = left_then, round((len(now) + 1) * inner.new_length) - inner.new_done
 
@@ -194,7 +213,10 @@ class Progress:
         totals = {}
         for each in numbers:
             is_of_function = each.first is None and each.node.kind is Kind.SCOPE
-            is_setting = each.name not in (each.node.data or ()) if is_of_function else each.value == each.first
+            if is_of_function:
+                is_setting = each.name not in (each.node.data or ())
+            else:
+                is_setting = each.value == each.first
             has_followed = type(each.mine) is int and each.value and _is_near(each.mine / each.value, stretch.ratio)
             if is_setting and has_followed and _TOTAL.search(each.name):
                 each.set(each.mine)
@@ -218,7 +240,8 @@ class Progress:
             has_changed = each.value != (each.mine if each.first is None else each.first)
             if not (each.is_own and has_changed and 0 < each.value <= longest and _COUNTER.search(each.name)):
                 continue
-            count, head = stretch.count(each.value), self._head_of(each)
+            count = stretch.count(each.value)
+            head = self._head_of(each)
             chain = _wrapped(self._captured.graph, head.iterator) if head and head is self._heads[0] else ()
             counting = [node for node in chain if node.label == "builtins:enumerate"][:1]
             if count != each.value and each.is_as_captured() and (head is None or counting):
@@ -231,7 +254,8 @@ class Progress:
         pairs = compare.pairs(self._captured.first, fresh)
         for each in numbers:
             if each.name == "max_steps" and not each.is_own and each.node.first in pairs and type(each.first) is int:
-                made, now = each.node.parts().get("global_step"), fresh[pairs[each.node.first]].parts().get(each.place)
+                made = each.node.parts().get("global_step")
+                now = fresh[pairs[each.node.first]].parts().get(each.place)
                 if type(made) is type(now) is int and each.first > 0 and _is_near(now / each.first, stretch.ratio):
                     left = now - stretch.count(each.first - (each.value - made))
                     each.set(max(now, made + left))
@@ -271,14 +295,27 @@ def _range_of(graph: Graph, twins: Mapping[int, int], now: Graph, part: Any) -> 
 
 def _numbers(captured: Captured, twins: Mapping[int, int], now: Graph) -> Iterator[_Number]:
     """Yield the integers that have a name, and the counts of ``enumerate``."""
-    graph, first = captured.graph, captured.first
-    scopes, own = compare.pairs(graph, first), own_paths(graph)
+    graph = captured.graph
+    first = captured.first
+    scopes = compare.pairs(graph, first)
+    own = own_paths(graph)
     for index, node in enumerate(graph):
         if index not in twins or (node.is_record and index not in own):
             continue
-        was = scopes.get(index) if node.kind is Kind.SCOPE else node.first if node.kind is Kind.OBJECT else None
-        mine, before = now[twins[index]].parts(), first[was].parts() if was is not None else {}
+        if node.kind is Kind.SCOPE:
+            was = scopes.get(index)
+        elif node.kind is Kind.OBJECT:
+            was = node.first
+        else:
+            was = None
+        mine = now[twins[index]].parts()
+        before = first[was].parts() if was is not None else {}
         for place, part in node.parts().items():
-            name = "" if node.label == "builtins:enumerate" else place[0] if type(place) is tuple else place
+            if node.label == "builtins:enumerate":
+                name = ""
+            elif type(place) is tuple:
+                name = place[0]
+            else:
+                name = place
             if type(name) is str and type(part) is int:
                 yield _Number(node, place, name, part, mine.get(place), before.get(place), index in own)

@@ -34,7 +34,8 @@ from lmres.system.words import counted, first_few
 
 def resharding(captured: Captured, source: StepSource, settings: ResumeSettings, report: Reporter) -> Resharding:
     """Check the layout, before the program has made its process group. Raises StateError and ReshardRefused."""
-    rank, count = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
+    rank = int(os.environ.get("RANK", "0"))
+    count = int(os.environ.get("WORLD_SIZE", "1"))
     made = Resharding(source, captured.loaded, rank, count, on_progress=report.alive)
     if settings.exact_only:
         raise ReshardRefused(
@@ -50,7 +51,8 @@ def report_later(
 ) -> Callable[[], None]:
     """Return what prints the meaning of the change. Call it after the next step: only then is a learning rate known
     that the program computes by itself. ``objects`` must still have the captured rate."""
-    then, more = _rate(objects), []
+    then = _rate(objects)
+    more = []
     if progress is not None and progress.left is not None:
         more.append("The loop had at most {} steps left, and now has at most {}".format(*progress.left))
     if progress is not None and progress.counters:
@@ -61,7 +63,10 @@ def report_later(
 
     def report() -> None:
         now = _rate(objects)
-        rate = [f"The learning rate was {then}, and is {now}"] if then and now else []
+        if then and now:
+            rate = [f"The learning rate was {then}, and is {now}"]
+        else:
+            rate = []
         say(f"lmres: {'. '.join([meaning, *rate, *more])}")
 
     return report
@@ -80,7 +85,8 @@ class OldRank(OtherRank):
     ) -> None:
         super().__init__(captured, contents)
         self.progress = Progress(captured, self.heads, resharded.old_count / resharded.count)
-        self._resharded, self._differences = resharded, proof.findings.differences
+        self._resharded = resharded
+        self._differences = proof.findings.differences
 
     def own_nodes(self, twins: Mapping[int, int], present: Walk) -> set[int]:
         try:
@@ -88,10 +94,13 @@ class OldRank(OtherRank):
         except Exception as error:  # a sampler of the program, for example. The snapshot is worth more than its place
             pass_on(error)
             self._differences.append(f"the counts of steps could not be converted ({describe(error):.300})")
-        captured, resharded, lost = self._captured, self._resharded, set()
+        captured = self._captured
+        resharded = self._resharded
+        lost = set()
         trained = [each for each in present.objects if issubclass(type(each), torch.Tensor) and each.requires_grad]
         parameters = [each for each in trained if hasattr(type(each), "device_mesh")]
-        has_moved, items = bool(parameters) and not resharded.has_donors_boxes(parameters), captured.items
+        has_moved = bool(parameters) and not resharded.has_donors_boxes(parameters)
+        items = captured.items
         whole = {tuple(each.shape) for each in trained if each.is_leaf}
         for index, twin in twins.items():
             node = captured.graph[index]

@@ -36,7 +36,9 @@ def check_model(captured: Captured, fresh: Graph) -> None:
     for path, node in nodes.below(captured.graph, [0]):
         if node.kind is not Kind.TENSOR or node.first not in twins or node.data[0] != ValueSource.KEPT:
             continue
-        then, first, now = Described(*node.data), captured.first[node.first].data, fresh[twins[node.first]].data
+        then = Described(*node.data)
+        first = captured.first[node.first].data
+        now = fresh[twins[node.first]].data
         had_shape_from_set_up = then.is_parameter and then.shape and first and first[2] == then.shape
         if had_shape_from_set_up and now and now[2] not in (then.shape, [0]):  # ZeRO-3 shows a parameter as empty
             name = path.partition(".")[2] or path
@@ -83,7 +85,10 @@ def _search(
     used = {id(module) for root in taken if root is not MISSING for _, module in walk(root)}
     found = []
     for module in (each for each in gc.get_objects() if issubclass(type(each), torch.nn.Module)):
-        parts = list(walk(module)) if "_modules" in vars(module) and id(module) not in used else []
+        if "_modules" in vars(module) and id(module) not in used:
+            parts = list(walk(module))
+        else:
+            parts = []
         named = {prefix + name: p for prefix, part in parts for name, p in part._parameters.items() if p is not None}
         if named and set(map(restore.unwrapped, named)) == wanted:
             found.append((module in objects.roots, not trained.isdisjoint(map(id, named.values())), len(parts), module))

@@ -95,7 +95,9 @@ class _Seeking:
     @property
     def steps(self) -> int:
         """The steps that the rounds have made."""
-        return self.builder.steps if self.builder is not None else 0
+        if self.builder is None:
+            return 0
+        return self.builder.steps
 
 
 class Resumer:
@@ -127,15 +129,22 @@ class Resumer:
         on_arrival: Callable[[Restored], None],
         fail: Callable[[Failure], None],
     ) -> None:
-        self._engine, self._settings, self._report, self._step = engine, settings, report, restored.step
-        self._on_arrival, self._on_failure = on_arrival, fail
+        self._engine = engine
+        self._settings = settings
+        self._report = report
+        self._step = restored.step
+        self._on_arrival = on_arrival
+        self._on_failure = fail
         self._moves = settings.resume != "env"
         """False if the program begins its loop at the step by itself, so that its iterators stay where they are."""
         self._writes_objects_early = not settings.failures or settings.hides_own_checkpoints
         """Outer loops get their captured objects too, unless that may have caused the last failure."""
         report.loaded(restored.bytes)
         captured = _read(restored)
-        resharding = resizing.resharding(captured, restored.other, settings, report) if restored.other else None
+        if restored.other:
+            resharding = resizing.resharding(captured, restored.other, settings, report)
+        else:
+            resharding = None
         is_borrowed = restored.source == "replica" and restored.origin < 0  # in quorum mode; no vault has given it
         unread = UnreadTensors(lambda: self._seeker.watch_all_calls(), self._failing)  # noqa: PLW0108 (made below)
         self._sandbox = sandbox = Sandbox(engine, functools.partial(places.is_of_loop, engine), unread.at_c_call)
@@ -168,7 +177,8 @@ class Resumer:
             )
         # A snapshot from the end of the loop always needs its route, since no forward may follow.
         is_sought = (self._moves and not settings.direct and captured.route.running) or captured.route.exit
-        route, is_loose = captured.route if is_sought else Route((), ()), settings.failures > 0
+        route = captured.route if is_sought else Route((), ())
+        is_loose = settings.failures > 0
         if not (route.running and self._moves and captured.has_graph):  # else the ranks meet at the end of the set-up
             self._await_shared_part()
         self._seeker: Seeker = Seeker(route, self, sandbox, unread, is_loose=is_loose, after_refusal=self._mend)
@@ -221,7 +231,9 @@ class Resumer:
 
     @property
     def _builder(self) -> building.Builder | None:
-        return self._state.builder if isinstance(self._state, _Seeking) else None
+        if isinstance(self._state, _Seeking):
+            return self._state.builder
+        return None
 
     @property
     def _has_own_fallback(self) -> bool:
@@ -308,7 +320,9 @@ class Resumer:
 
     def at_head(self, frame: FrameType, loop: SourceLoop, *, is_last: bool) -> None:
         with self._failing():
-            state, attempt, writer = self._seeking, self._attempt, self._seeking.writer
+            state = self._seeking
+            attempt = self._attempt
+            writer = self._seeking.writer
             # A program that has saved at the end of its loop begins with the round after it.
             is_after_exit = attempt.captured.route.exit and state.arrival.own_step == self._step
             is_first_round = not state.steps and not is_after_exit
@@ -320,7 +334,10 @@ class Resumer:
             if is_last and state.builder is not None and state.builder.at_last_head(frame):
                 return
             with attempt.part("the program's loop"):
-                problem = writer.take_items(frame, loop, is_last=is_last) if writer is not None else ""
+                if writer is not None:
+                    problem = writer.take_items(frame, loop, is_last=is_last)
+                else:
+                    problem = ""
                 if problem and writer is state.arrival.writer:
                     is_fault = attempt.captured.notes.taken is not None and attempt.old_rank is None
                     findings = attempt.proof.findings
@@ -412,8 +429,10 @@ class Resumer:
             self._await_shared_part()
         except VaultError as error:  # no fault of the resume
             self._fail(error)
-        engine, attempt = self._engine, self._attempt
-        then, contents = attempt.captured.notes.set_up, attempt.contents
+        engine = self._engine
+        attempt = self._attempt
+        then = attempt.captured.notes.set_up
+        contents = attempt.contents
         engine.end_set_up()
         self._report.seeks()
         # Before the walk, which takes samples of the other tensors.
@@ -434,7 +453,8 @@ class Resumer:
         if writer is not None:
             with self._sandbox.at_ends():
                 places.complete(engine, writer.renames, then.files, contents.set_up.files)
-        uses_own, has_left_loop = step > self._step, attempt.captured.route.exit
+        uses_own = step > self._step
+        has_left_loop = attempt.captured.route.exit
         if step == self._step and has_left_loop and writer is not None and self._moves and not attempt.keeps_step:
             # The program must begin as under plain torchrun if the snapshot would end its loop.
             is_needed = ranks.decides() and attempt.stop.needs_own_checkpoint(writer.at_set_up)
@@ -484,7 +504,8 @@ class Resumer:
     def _step_of_own_checkpoint(self, writer: VariableWriter | None, fresh: Walk) -> int:
         """Return the step of the checkpoint that the program has loaded, and tell the other ranks. It is at least 1 if
         it has loaded one, and not after the snapshot if the later steps were given up."""
-        attempt, step = self._attempt, 0
+        attempt = self._attempt
+        step = 0
         if attempt.asks_rank_0 or attempt.proof.is_alone:
             return 0
         if attempt.own.before_load is not None:
@@ -516,13 +537,19 @@ class Resumer:
 
     def _arrive(self, frame: FrameType, arguments: Arguments | None) -> None:
         """Restore the snapshot. ``arguments``: those of the forward that begins; None at the head of the loop."""
-        state, attempt, began_s = self._seeking, self._attempt, time.perf_counter()
+        state = self._seeking
+        attempt = self._attempt
+        began_s = time.perf_counter()
         self.stop(keeps_files=True)
         stepped = state.arrival.restore(frame, arguments, moves=self._moves, has_rounds=state.builder is not None)
         took_ms = (time.perf_counter() - began_s) * 1000
         self._report.restored(self._step, attempt.restored.source, attempt.restored.bytes, took_ms)
-        writer, sample = state.arrival.writer, attempt.contents.fingerprint(with_buffers=True)
-        rounds = "running the first round" if state.steps == 1 else "running the rounds that have built something"
+        writer = state.arrival.writer
+        sample = attempt.contents.fingerprint(with_buffers=True)
+        if state.steps == 1:
+            rounds = "running the first round"
+        else:
+            rounds = "running the rounds that have built something"
         ways = [rounds if state.steps else "", "reading the data again" if writer.has_read else "", "writing back"]
         attempt.proof.restored(self._step, sample, " and ".join(filter(None, ways)), writer.can_read_again)
         if attempt.resharding is None:
@@ -551,7 +578,9 @@ def _read(restored: Restored) -> Captured:
 def _recall(attempt: ResumeAttempt) -> None:
     """Take over what the earlier process knew, so that the set-up runs as it did there."""
     attempt.captured.check_notes()
-    engine, notes, now = attempt.engine, attempt.captured.notes, dividing_time()
+    engine = attempt.engine
+    notes = attempt.captured.notes
+    now = dividing_time()
     engine.recall(notes.learned, [*notes.lost_times, (now if notes.time is None else notes.time, now)])
     engine.count_evaluations(counts=notes.evaluation_counts)
     engine.learned.pop(NO_REPEAT, None)

@@ -82,8 +82,17 @@ class _Nothing:
     def _self(self, *args: object, **kwargs: object) -> _Nothing:
         return self
 
-    __call__ = __enter__ = __getitem__ = _self
-    __add__ = __radd__ = __sub__ = __rsub__ = __mul__ = __rmul__ = __truediv__ = __rtruediv__ = _self
+    __call__ = _self
+    __enter__ = __call__
+    __getitem__ = __call__
+    __add__ = _self
+    __radd__ = __add__
+    __sub__ = __add__
+    __rsub__ = __add__
+    __mul__ = __add__
+    __rmul__ = __add__
+    __truediv__ = __add__
+    __rtruediv__ = __add__
 
     def __getattr__(self, name: str) -> _Nothing:
         if name.startswith("__"):
@@ -126,7 +135,9 @@ class Sandbox:
         """Rises with each refusal and each loop that is left out."""
         self._after_refusal: Callable[[], None] = lambda: None
         self._before_new_tracer: Callable[[], None] = lambda: None
-        self._engine, self._is_of_loop, self._on_c_call = engine, is_of_loop, on_c_call
+        self._engine = engine
+        self._is_of_loop = is_of_loop
+        self._on_c_call = on_c_call
         self._since_s = 0.0
         self._stage: Literal["set-up", "closed", "ended"] = "set-up"
         self._is_opening = False
@@ -243,7 +254,8 @@ class Sandbox:
 
     def begin(self) -> None:
         """Refuse outside effects from now on. Call it at the end of the set-up."""
-        self._since_s, self._stage = dividing_time(), "closed"
+        self._since_s = dividing_time()
+        self._stage = "closed"
         self._threads = {each.ident for each in threading.enumerate()} - {training_thread.ident}
         self._scratch.divert()
         self.watch_calls(is_on=True)
@@ -272,7 +284,10 @@ class Sandbox:
 
     def _remove_new_files(self) -> None:
         """They have the names of an earlier moment, and not its contents. A log that is still open stays."""
-        in_use = set(map(_absolute, places.written_files())) if self._saved else set()
+        if self._saved:
+            in_use = set(map(_absolute, places.written_files()))
+        else:
+            in_use = set()
         removed = [Path(each) for each in self._saved if each not in in_use and not os.path.isdir(each)]  # noqa: PTH112
         for path in removed:
             path.unlink(missing_ok=True)
@@ -332,7 +347,8 @@ class Sandbox:
 
     def at_call(self, frame: FrameType) -> None:
         """Look at a call of a function that writes without ``open``."""
-        module, name = module_of(frame), frame.f_code.co_name
+        module = module_of(frame)
+        name = frame.f_code.co_name
         if self._engine.inside:
             return
         if self._silence is not None and name in silence.WATCHED:
@@ -420,7 +436,8 @@ class Sandbox:
         if event != "c_call" or self._stage != "closed" or self._engine.inside:
             return
         self._on_c_call(called)
-        owner, name = getattr(called, "__self__", None), getattr(called, "__name__", "")
+        owner = getattr(called, "__self__", None)
+        name = getattr(called, "__name__", "")
         if type(owner).__module__ == "sqlite3" and name.startswith("execute"):
             self.excuses += 1
             database: Any = getattr(owner, "connection", owner)
@@ -492,15 +509,21 @@ def nothing_for(frame: FrameType) -> object:
     while module_of(frame).startswith("lmres.") and frame.f_back is not None:
         frame = frame.f_back
     following = (flow := flow_of(frame.f_code)).instructions[flow.index(frame.f_lasti) + 1]
-    return (NOTHING,) * following.argval if following.opname == "UNPACK_SEQUENCE" else NOTHING
+    if following.opname == "UNPACK_SEQUENCE":
+        return (NOTHING,) * following.argval
+    return NOTHING
 
 
 def _changes_remotely(name: str, given: dict[str, Any]) -> bool:
     """Return whether this function of fsspec writes a remote file, or runs a coroutine that does not only read."""
     if name == "open":
         return "r" not in str(given.get("mode", "r")) and "file" not in getattr(given.get("self"), "protocol", "file")
-    called, arguments = getattr(given.get("func"), "__name__", ""), given.get("args", ())
-    operation = str(arguments[0]) if called.startswith("_call") and arguments else called
+    called = getattr(given.get("func"), "__name__", "")
+    arguments = given.get("args", ())
+    if called.startswith("_call") and arguments:
+        operation = str(arguments[0])
+    else:
+        operation = called
     return name == "sync" and not _READS_REMOTELY.match(operation)
 
 

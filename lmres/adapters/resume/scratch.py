@@ -90,7 +90,8 @@ class ScratchFiles:
             scratch.file.close()
         if self._folder is not None:
             self._folder.cleanup()
-        self._by_inode, self._folder = {}, None
+        self._by_inode = {}
+        self._folder = None
 
     def _is_plain(self, path: str, number: int) -> bool:
         """Return whether what the program writes to this descriptor is valid after the file's earlier contents."""
@@ -137,7 +138,10 @@ class ScratchFiles:
         own = {scratch.file.fileno() for scratch in self._by_inode.values()}
         for number in map(int, os.listdir("/proc/self/fd")) if own else ():  # noqa: PTH208
             with contextlib.suppress(OSError):  # that of the listing
-                found = self._by_inode.get(os.fstat(number).st_ino) if number not in own else None
+                if number not in own:
+                    found = self._by_inode.get(os.fstat(number).st_ino)
+                else:
+                    found = None
                 if found is not None and os.path.sameopenfile(number, found.file.fileno()):
                     yield number, found
 

@@ -72,15 +72,20 @@ class Seeker:
     ) -> None:
         self._on_call_in_loop: Callable[[FrameType], None] | None = None
         self._follow_round: Callable[[FrameType], None] | None = None
-        self._unread, self._after_refusal = unread, after_refusal
-        self.route, self._stops, self._sandbox, self._is_loose = route, stops, sandbox, is_loose
+        self._unread = unread
+        self._after_refusal = after_refusal
+        self.route = route
+        self._stops = stops
+        self._sandbox = sandbox
+        self._is_loose = is_loose
         texts = [text for site in (*route.running, *route.ended) for text in (*site.calls, site.loop)]
         self._functions = {(text.module, text.function) for text in texts}
         self._names = {name for _, name in self._functions}
         self._tracing = Tracing()
         self._untraced = UntracedSetup(self._tracing, texts, is_loose=is_loose)
         self._loop_functions = {site.loop[:2] for site in (*route.running, *route.ended)}
-        self._is_on = self._has_begun = False
+        self._is_on = False
+        self._has_begun = False
         self._traced: dict[int, int] = {}
         self._while_on = contextlib.ExitStack()
 
@@ -132,7 +137,8 @@ class Seeker:
         self._tracing.follow(frame, follower, needs_opcodes=True)
 
     def drop_route(self) -> None:
-        self.route, self._names = Route((), ()), set()
+        self.route = Route((), ())
+        self._names = set()
         self._tracing.leave_all()
 
     def start(self) -> None:
@@ -201,7 +207,8 @@ class Seeker:
         return handler if isinstance(handler, _Follower) else None
 
     def may_trace(self, frame: FrameType) -> bool:
-        count = self._traced[id(frame.f_code)] = self._traced.get(id(frame.f_code), 0) + 1
+        count = self._traced.get(id(frame.f_code), 0) + 1
+        self._traced[id(frame.f_code)] = count
         return count < MAX_GUARDED
 
     def enter(self, frame: FrameType, loop: SourceLoop) -> Site | None:
@@ -229,7 +236,8 @@ class Seeker:
 
     def is_on_the_way(self, frame: FrameType) -> bool:
         """Return whether the frame's present statement leads to the captured head."""
-        function, name = function_of(frame), (module_of(frame), frame.f_code.co_name)
+        function = function_of(frame)
+        name = (module_of(frame), frame.f_code.co_name)
         statement = function.statement_at(frame.f_lineno or 0)
         found = (function.find(text) for text in self.route.running[-1].calls if text[:2] == name)
         return statement is not None and any(each is statement or (each and each.excludes(statement)) for each in found)
@@ -239,7 +247,8 @@ class _Follower:
     """Gets the trace events of one frame."""
 
     def __init__(self, seeker: Seeker, *, is_on_route: bool) -> None:
-        self._seeker, self._is_on_route = seeker, is_on_route
+        self._seeker = seeker
+        self._is_on_route = is_on_route
         self._inside: dict[SourceLoop, Site | None] = {}
         self._begun: set[SourceLoop] = set()
         self._gates: dict[int, object] = {}
@@ -301,14 +310,16 @@ class _Follower:
                 self._leave_out(frame, loop)
 
     def _follow_line(self, frame: FrameType) -> None:
-        seeker, line = self._seeker, frame.f_lineno
+        seeker = self._seeker
+        line = frame.f_lineno
         for loop in function_of(frame).loops:
             if loop in self._inside and not loop.has(line) and loop.statement.node.end_lineno != line:
                 self._gates = {}
                 if (site := self._inside.pop(loop)) is not None and site in seeker.route.running and seeker._is_on:
                     seeker._stops.is_lost(site)
             elif loop not in self._inside and loop.has(line) and seeker._is_on:
-                site = self._inside[loop] = seeker.enter(frame, loop)
+                site = seeker.enter(frame, loop)
+                self._inside[loop] = site
                 if site is not None and site not in seeker.route.running and seeker._is_on and not seeker.is_running:
                     self._leave_out(frame, loop)
                     return
@@ -319,7 +330,8 @@ class _Follower:
             loop.jump_out(frame)
 
     def _follow_heads(self, frame: FrameType) -> None:
-        seeker, route = self._seeker, self._seeker.route
+        seeker = self._seeker
+        route = self._seeker.route
         for loop, site in list(self._inside.items()):
             if loop in self._begun or site is None or site not in route.running or not seeker._is_on:
                 continue
@@ -330,7 +342,10 @@ class _Follower:
                         seeker._stops.at_head(frame, loop, is_last=True)
             elif loop.head == frame.f_lasti:
                 self._begun.add(loop)
-                line = loop_end.go_to(frame, loop, function_of(frame).find(route.exit)) if is_last and route.exit else 0
+                if is_last and route.exit:
+                    line = loop_end.go_to(frame, loop, function_of(frame).find(route.exit))
+                else:
+                    line = 0
                 if line < 0:
                     seeker._stops.is_lost(site)
                 else:

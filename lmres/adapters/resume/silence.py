@@ -39,8 +39,11 @@ class RoundSilence(contextlib.ExitStack):
 
     def __init__(self, refuse: Callable[[str], None], guards: Callable[[FrameType], bool]) -> None:
         super().__init__()
-        self.has_forward = self._has_refused_item = False
-        self._refuse, self._guards, self._threads = refuse, guards, set(threading.enumerate())
+        self.has_forward = False
+        self._has_refused_item = False
+        self._refuse = refuse
+        self._guards = guards
+        self._threads = set(threading.enumerate())
         if not isinstance(getattr(sys.gettrace(), "__self__", None), bdb.Bdb):
             self.enter_context(patches.Within(table.BREAKPOINTS, bdb.Bdb, {"set_trace": _do_nothing}))
             self._hide_output()
@@ -60,7 +63,9 @@ class RoundSilence(contextlib.ExitStack):
         logging.disable()
 
     def at_call(self, frame: FrameType) -> None:
-        module, name, caller = module_of(frame), frame.f_code.co_name, frame.f_back
+        module = module_of(frame)
+        name = frame.f_code.co_name
+        caller = frame.f_back
         if name in _REPORTS and module.partition(".")[0] in REPORTERS:
             self._refuse(f"a report to {module.partition('.')[0]}")
         if not (module.startswith(_WAITING) and caller is not None and self._is_held(caller)):

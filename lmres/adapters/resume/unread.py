@@ -92,14 +92,16 @@ class UnreadTensors:
     """The names of the functions that ``at_call`` looks at."""
 
     def __init__(self, is_watched: Callable[[], bool], failing: Callable[[], AbstractContextManager[None]]) -> None:
-        self._is_watched, self._failing = is_watched, failing
+        self._is_watched = is_watched
+        self._failing = failing
         self._reads: dict[int, list[_Read]] = {}
         """By storage."""
         self._numbers = itertools.count()
         self._lock = threading.RLock()
         self._mode: _BeforeUse | None = None
         self._read_data: Any = None
-        self._is_reading = self._is_over = False
+        self._is_reading = False
+        self._is_over = False
         untraced(UnreadTensors._on_profile.__code__, all_below=True)
 
     def __bool__(self) -> bool:
@@ -115,10 +117,15 @@ class UnreadTensors:
 
     def _putting_off(self, original: Callable[..., object]) -> Callable[..., object]:
         def read_data(reader: FileSystemReader, plan: LoadPlan, planner: LoadPlanner) -> object:
-            save = _save_of(getattr(planner, "metadata", None)) if getattr(reader, "use_collectives", True) else None
+            if getattr(reader, "use_collectives", True):
+                save = _save_of(getattr(planner, "metadata", None))
+            else:
+                save = None
             if save is None or not self._may_put_off(planner):
                 return original(reader, plan, planner)
-            load, now, later = _Load(next(self._numbers), copy.copy(reader), plan, save, _stamp(reader)), [], []
+            load = _Load(next(self._numbers), copy.copy(reader), plan, save, _stamp(reader))
+            now = []
+            later = []
             for item in plan.items:
                 into = planner.resolve_tensor(item) if item.type.name == "TENSOR" else None
                 if into is not None and _is_worth_it(into, item):
@@ -302,7 +309,10 @@ def _plain(tensor: torch.Tensor) -> list[torch.Tensor]:
     """Return the tensors that have the memory of this one, such as the shard in a DTensor."""
     if not _is_wrapper(tensor):
         return [tensor] if torch._C._has_storage(tensor) else []
-    names = tensor.__tensor_flatten__()[0] if hasattr(tensor, "__tensor_flatten__") else vars(tensor)
+    if hasattr(tensor, "__tensor_flatten__"):
+        names = tensor.__tensor_flatten__()[0]
+    else:
+        names = vars(tensor)
     inner = pytree.tree_leaves([getattr(tensor, name) for name in names])
     return [part for each in inner if isinstance(each, torch.Tensor) for part in _plain(each)]
 
@@ -365,7 +375,9 @@ def _is_extension(module: str | None) -> bool:
     file = getattr(sys.modules.get(module), "__dict__", {}).get("__file__")
     if not isinstance(file, str):  # built in, a submodule, or loaded by ``torch.utils.cpp_extension``
         is_known = module in sys.modules or "." in module
-        return _is_extension(module.rpartition(".")[0]) if is_known else True
+        if is_known:
+            return _is_extension(module.rpartition(".")[0])
+        return True
     if not file.endswith(tuple(importlib.machinery.EXTENSION_SUFFIXES)):
         return False
     try:

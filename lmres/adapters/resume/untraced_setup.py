@@ -95,7 +95,10 @@ class UntracedSetup:
         function = function_of(frame)
         if any(loop.target is None and loop.has(statement.first) for loop in function.loops):
             return False  # to pause in each iteration of a ``while`` loop costs more than it saves
-        end = statement.node.end_lineno if isinstance(statement.node, ast.For) else statement.last
+        if isinstance(statement.node, ast.For):
+            end = statement.node.end_lineno
+        else:
+            end = statement.last
         for text in self._path:
             if text[:2] != statement.text[:2]:
                 continue

@@ -135,7 +135,8 @@ class WorkerSession:
             hold_s = float(os.environ.get(HOLD_VARIABLE, DEFAULT_HOLD_S))
         except ValueError:
             hold_s = DEFAULT_HOLD_S
-        end, reader = time.monotonic() + hold_s, LinkReader()
+        end = time.monotonic() + hold_s
+        reader = LinkReader()
         while self._usable() and (left_s := end - time.monotonic()) > 0:
             # In turns: a signal that comes just before the call, or to another thread, does not end it.
             if not _poll(self._channel, select.POLLIN, min(250, int(left_s * 1000) + 1)):
@@ -177,7 +178,9 @@ _agent_pid = 0
 
 def current() -> WorkerSession | None:
     """Return the session of this process, or None if it is not an attached worker."""
-    return _session if _session is not None and _session.attached else None
+    if _session is not None and _session.attached:
+        return _session
+    return None
 
 
 def connect(numbers: str, *, may_be_helper: bool = False) -> WorkerSession | None:
@@ -203,7 +206,8 @@ def connect(numbers: str, *, may_be_helper: bool = False) -> WorkerSession | Non
     os.close(page_fd)  # the mapping stays
     os.set_inheritable(channel, False)
     os.set_blocking(channel, False)
-    _session = session = WorkerSession(channel, page, may_be_helper=may_be_helper)
+    _session = WorkerSession(channel, page, may_be_helper=may_be_helper)
+    session = _session
     os.register_at_fork(after_in_child=session.detach)
     return session
 

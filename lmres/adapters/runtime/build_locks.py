@@ -36,7 +36,9 @@ def install() -> None:
 
 def _patch(module: ModuleType) -> None:
     kind = module.FileBaton
-    acquire, free, wait_for = kind.try_acquire, kind.release, kind.wait
+    acquire = kind.try_acquire
+    free = kind.release
+    wait_for = kind.wait
 
     @patches.replacing(table.BUILD_LOCKS, kind, "try_acquire")
     def try_acquire(baton: _Baton) -> bool:
@@ -82,7 +84,8 @@ def _beat(path: Path, ended: threading.Event) -> None:
 
 def _stale_count(path: Path) -> str:
     """Wait for the holder's next count. Return the last one if none comes, else an empty text."""
-    first, end_s = _count(path), time.monotonic() + STALE_S
+    first = _count(path)
+    end_s = time.monotonic() + STALE_S
     while first and _count(path) == first:
         if time.monotonic() >= end_s:
             return first
@@ -95,4 +98,6 @@ def _count(path: Path) -> str:
         text = path.read_text(errors="replace")
     except OSError:  # it was released
         return ""
-    return text if re.fullmatch(rf"{_MARK}[0-9a-f]+-[0-9]+", text) else ""
+    if re.fullmatch(rf"{_MARK}[0-9a-f]+-[0-9]+", text):
+        return text
+    return ""

@@ -35,8 +35,10 @@ class CompiledBundles:
     """Packs and unpacks the bundles of one worker. If that fails, one line says so, and the program compiles."""
 
     def __init__(self, session: WorkerSession, state_dir: str) -> None:
-        self._session, self._state_dir = session, state_dir
-        self._has_begun = self._has_compiled = False
+        self._session = session
+        self._state_dir = state_dir
+        self._has_begun = False
+        self._has_compiled = False
         self._left = MAX_BUNDLES
         self._known: set[Hashable] = set()
         """The artifacts and the libraries that are in a bundle."""
@@ -74,7 +76,8 @@ class CompiledBundles:
         new = [each for each in list(manager._seen_artifacts) if each not in self._known]
         if not new:
             return
-        cache, machine = Path(cache_dir()).resolve(), _machine()
+        cache = Path(cache_dir()).resolve()
+        machine = _machine()
         libraries = sorted(_libraries(cache) - self._known)
         self._known.update(new, libraries)
         self._left -= 1
@@ -94,7 +97,8 @@ class CompiledBundles:
         self._session.send(Compiled())
 
     def _unpack(self) -> None:
-        has_kernels, here = False, _machine()
+        has_kernels = False
+        here = _machine()
         for path in sorted(Path(self._state_dir, RECEIVED).glob(f"*{BUNDLE_SUFFIX}")):
             from torch._inductor import codecache
             from torch._inductor.runtime.cache_dir_utils import cache_dir

@@ -39,7 +39,9 @@ def _ended() -> None:
 def install(module: ModuleType) -> None:
     """Wrap the graph class of ``module``, which is ``torch.cuda.graphs``."""
     kind = module.CUDAGraph
-    begin, end, replay = kind.capture_begin, kind.capture_end, kind.replay
+    begin = kind.capture_begin
+    end = kind.capture_end
+    replay = kind.replay
 
     @patches.replacing(table.GRAPHS, kind, "capture_begin")
     def capture_begin(self: object, *args: object, **kwargs: object) -> object:

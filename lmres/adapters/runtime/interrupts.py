@@ -17,12 +17,17 @@ def pass_on(error: BaseException) -> None:
     current: BaseException | None = error
     while current is not None and current not in seen:
         seen.append(current)
-        trace, outer = current.__traceback__, list[FrameType]()
+        trace = current.__traceback__
+        outer = list[FrameType]()
         while trace is not None:
-            frame, trace = trace.tb_frame, trace.tb_next
+            frame = trace.tb_frame
+            trace = trace.tb_next
             if any(_is_handler(frame, each) for each in outer):
                 raise current
-            outer = [*outer, frame] if frame.f_code.co_filename.endswith(_HOLDERS) else [frame]
+            if frame.f_code.co_filename.endswith(_HOLDERS):
+                outer = [*outer, frame]
+            else:
+                outer = [frame]
         current = current.__cause__ or current.__context__
 
 

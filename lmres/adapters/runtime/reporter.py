@@ -109,9 +109,15 @@ class Reporter:
 
     def replays(self, covered: int, modules: int, reason: str) -> None:
         """Report how many modules can be replayed, and why the rest cannot."""
-        part = f"replay: {covered} of {counted(modules, 'module')}" if covered else "replay"
+        if covered:
+            part = f"replay: {covered} of {counted(modules, 'module')}"
+        else:
+            part = "replay"
         if not reason:
-            reason = "all modules that were called" if covered else "the model has no module that can be replayed"
+            if covered:
+                reason = "all modules that were called"
+            else:
+                reason = "the model has no module that can be replayed"
         self._session.send(messages.ProtectionStatus(covered > 0, "pytorch", (part,), reason))
 
     def compared(self, reason: str, *, armed: bool) -> None:

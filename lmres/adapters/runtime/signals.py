@@ -62,7 +62,8 @@ class _Holder:
     """A program that has kept one as its "previous handler" gets what it stands for."""
 
     def __init__(self, signals: Signals, action: Action) -> None:
-        self.signals, self.action = signals, action
+        self.signals = signals
+        self.action = action
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
         if _getsignal(number) is self:
@@ -84,11 +85,17 @@ class Signals:
         self._session = session
         self._of_libraries: set[int] = set()
         self._held: dict[int, Action] = {}
-        self._held_s, self._held_word = 0.0, 0
+        self._held_s = 0.0
+        self._held_word = 0
         self._got: set[int] = set()
         self._unseen: set[int] = set()
-        self._got_at = self._cleared_word = self._noted_word = self._steps_since_word = 0
-        self._is_due = self._is_delivering = self._has_handled_stop = False
+        self._got_at = 0
+        self._cleared_word = 0
+        self._noted_word = 0
+        self._steps_since_word = 0
+        self._is_due = False
+        self._is_delivering = False
+        self._has_handled_stop = False
         self._read, self._write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         self._reading = threading.RLock()
         # A worker begins with the user signals ignored. Lightning would take that for a handler, and not set its own.
@@ -217,7 +224,8 @@ class Signals:
                 self.forget()
 
     def _leave_child(self) -> None:
-        self.program, self._held = None, {}
+        self.program = None
+        self._held = {}
         atexit.unregister(self._report_wakeups)
         if (descriptor := signal.set_wakeup_fd(-1)) != self._write:
             signal.set_wakeup_fd(descriptor)
@@ -246,10 +254,13 @@ class Signals:
         return numbers
 
     def _watch(self) -> None:
-        poller, due_s = select.poll(), 0.0
+        poller = select.poll()
+        due_s = 0.0
         poller.register(self._read, select.POLLIN)
         while not any(event != select.POLLIN for _, event in poller.poll(_POLL_S * 1000 if self._held else None)):
-            numbers, held, now_s = self._report_wakeups(), list(self._held.values()), time.monotonic()
+            numbers = self._report_wakeups()
+            held = list(self._held.values())
+            now_s = time.monotonic()
             holder = signal.getsignal(signal.SIGTERM)
             is_fatal = signal.SIGTERM in numbers and type(holder) is _Holder and not callable(holder.action)
             if is_fatal and self._is_stopped and not (any(map(callable, held)) or self._is_delivering):
@@ -269,7 +280,8 @@ _getsignal: Callable[[int], Action] = vars(signal)["_signal"].getsignal
 def _set_in_libc(number: int, action: int) -> None:
     """Set what the kernel does, from any thread, without a change of what Python shows."""
     handle = ctypes.CDLL(None).signal
-    handle.argtypes, handle.restype = (ctypes.c_int, ctypes.c_void_p), ctypes.c_void_p
+    handle.argtypes = (ctypes.c_int, ctypes.c_void_p)
+    handle.restype = ctypes.c_void_p
     handle(number, int(action))
 
 

@@ -69,7 +69,8 @@ def part_of(frame: FrameType | None) -> str:
     """Return the part of the start to which the stack below this frame belongs."""
     names = []
     while frame is not None:
-        name, frame = f"{frame.f_globals.get('__name__')}:{frame.f_code.co_name}", frame.f_back
+        name = f"{frame.f_globals.get('__name__')}:{frame.f_code.co_name}"
+        frame = frame.f_back
         for part, beginnings in _CLEAR.items():
             if name.startswith(beginnings):
                 return part
@@ -81,7 +82,8 @@ class StartParts:
     """Samples the start of one worker. Create it in the main thread, when torch has been imported."""
 
     def __init__(self, session: WorkerSession) -> None:
-        self._session, self._main = session, _thread.get_ident()
+        self._session = session
+        self._main = _thread.get_ident()
         self._began_s = time.monotonic()
         self._spent: dict[str, float] = {}
         self._is_over = False
@@ -98,8 +100,10 @@ class StartParts:
         last_s = self._began_s
         while not self._is_over and last_s < self._began_s + MAX_S:
             time.sleep(max(MIN_PAUSE_S, PAUSE_SHARE * (last_s - self._began_s)))
-            part, now_s = part_of(current_frames().get(self._main)), time.monotonic()
-            self._spent[part], last_s = self._spent.get(part, 0.0) + now_s - last_s, now_s
+            part = part_of(current_frames().get(self._main))
+            now_s = time.monotonic()
+            self._spent[part] = self._spent.get(part, 0.0) + now_s - last_s
+            last_s = now_s
 
     def at_step(self) -> None:
         """Report the parts, after the first step."""

@@ -155,7 +155,8 @@ class StepCounter:
 
     def _report_open_files(self) -> None:
         """Report the files that the program keeps open, if they have changed."""
-        began_s, work_s = time.monotonic(), time.thread_time()
+        began_s = time.monotonic()
+        work_s = time.thread_time()
         found = KeptOpen(frozenset(map(checksum, written_files(os.getpid())[:MAX_KEPT_OPEN])))
         self._next_look_s = began_s + max(_LEAST_PAUSE_S, _PAUSE_FACTOR * (time.thread_time() - work_s))
         if found != self._kept_open and self._session.send(found):

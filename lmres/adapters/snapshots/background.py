@@ -30,7 +30,9 @@ class BackgroundWork:
 
     def objection(self) -> str:
         """Return why no state is captured now, or an empty text."""
-        return _REASON if not self._is_overdue() and not all(each.done() for each in self._awaited) else ""
+        if not self._is_overdue() and not all(each.done() for each in self._awaited):
+            return _REASON
+        return ""
 
     def accepts(self, unfinished: Sequence[Future[object]]) -> bool:
         """Return whether a state may be captured in which these futures have no result."""
@@ -40,7 +42,9 @@ class BackgroundWork:
             wait(new, SOON_S)
             return False
         self._ignored.update(new)
-        self._awaited, self._since_s, self._has_saved = (), None, False
+        self._awaited = ()
+        self._since_s = None
+        self._has_saved = False
         return True
 
     def _is_overdue(self) -> bool:

@@ -167,7 +167,8 @@ class Captured:
 
     def tensors(self) -> tuple[dict[str, torch.Tensor], dict[str, list[int]]]:
         """Return the program's tensors by name, and the strides of those that were not contiguous."""
-        described, items = self.loaded.meta["changing_items"], self.items
+        described = self.loaded.meta["changing_items"]
+        items = self.items
         strides = {
             name: described[item]["stride"] for name, item in items.items() if "stride" in described.get(item, ())
         }
@@ -175,7 +176,8 @@ class Captured:
 
     def step_of_optimizers(self) -> int | None:
         """Return the highest step count in the optimizers' state, None if they keep none."""
-        meta, tensors = self.loaded.meta, self.loaded.tensors
+        meta = self.loaded.meta
+        tensors = self.loaded.tensors
         lists = [*(each["state"] for each in meta["optimizers"]), *meta["changing"]]
         states = (decode(state, lambda item, _: tensors[item]) for each in lists for _, _, state in each)
         return max((int(state["step"]) for state in states if "step" in state), default=None)

@@ -82,7 +82,11 @@ class Checkpointer(ReleasedCheckpointer):
         """Returns why the state at a boundary must not be captured."""
         self.before_bad_end: Callable[[], None] = lambda: None
         """Called before bad numbers end this worker."""
-        self._engine, self._report, self._contents, self._hashes, self._proof = engine, report, contents, hashes, proof
+        self._engine = engine
+        self._report = report
+        self._contents = contents
+        self._hashes = hashes
+        self._proof = proof
         self.replays = ReplayRunner(engine, settings, vault, report)
         self._schedule = SnapshotSchedule(settings, vault, on_intervals=self.replays.set_intervals)
         self._collector = Collector()
@@ -109,7 +113,8 @@ class Checkpointer(ReleasedCheckpointer):
         """Until the first forward, if an earlier process has made steps that the program's checkpoint may have."""
         self._trial_guesses: list[Guess] | None = None
         """None until the first boundary, and empty once the device has confirmed or corrected them."""
-        self._objected = self._unsought = ""
+        self._objected = ""
+        self._unsought = ""
         own.on_save = self._after_own_save
         own.before_save.append(self._background.note_save)
         own.before_save.append(self._before_own_save)
@@ -170,7 +175,8 @@ class Checkpointer(ReleasedCheckpointer):
 
         ``moment``: None if no state can be captured here.
         """
-        schedule, writer = self._schedule, self._writer
+        schedule = self._schedule
+        writer = self._writer
         if self.retry.resume_if_due():
             self._resting.clear()
             self._guarded(lambda: schedule.request_from_group(step))
@@ -196,7 +202,8 @@ class Checkpointer(ReleasedCheckpointer):
             self._guarded(lambda: self._end_set_up(moment[0]))
         if self._trial_guesses != []:
             self._guarded(lambda: self._try_guesses(moment), _Activity.SNAPSHOTS)
-        urgency, is_pause_asked = self._urgency(step, state), self._pause.is_asked(step)
+        urgency = self._urgency(step, state)
+        is_pause_asked = self._pause.is_asked(step)
         if urgency is not Urgency.NONE or is_pause_asked:
             self._objected = self.objection(moment[0]) or self._background.objection()
         if self._pause.is_beyond() or (self._proof.is_proving and not schedule.is_forced(step)):
@@ -208,7 +215,8 @@ class Checkpointer(ReleasedCheckpointer):
 
     def at_forward(self, frame: FrameType, arguments: Arguments, *, is_in_loop: bool) -> None:
         """Handle the first training forward of a step."""
-        engine, player = self._engine, self.replays.player
+        engine = self._engine
+        player = self.replays.player
         if self._unstarted is not None:
             own, self._unstarted = self._unstarted, None
             with engine.ours:  # it may wait for another rank
@@ -342,7 +350,8 @@ class Checkpointer(ReleasedCheckpointer):
         self._contents.forget()
         self._collector.forget()
         if self._engine.outside():
-            models, player = len(self._engine.objects.roots), self.replays.player
+            models = len(self._engine.objects.roots)
+            player = self.replays.player
             if self._writer.state is WriterState.COPYING and not models:
                 self._guarded(self._writer.seal, _Activity.SNAPSHOTS)
             if player is not None and models < player.models:
@@ -363,7 +372,9 @@ class Checkpointer(ReleasedCheckpointer):
         urgency = self._schedule.urgency(step)
         if self.retry.is_suspended and urgency is not Urgency.FORCED:
             return Urgency.NONE
-        return Urgency.WANTED if urgency is Urgency.NONE and state is WriterState.UNSIZED else urgency
+        if urgency is Urgency.NONE and state is WriterState.UNSIZED:
+            return Urgency.WANTED
+        return urgency
 
     def _take(self, step: int, moment: Moment, urgency: Urgency) -> None:
         if urgency is Urgency.FORCED:
@@ -371,7 +382,8 @@ class Checkpointer(ReleasedCheckpointer):
                 if not self._force(step, moment, waits_for_copies=False):
                     self._schedule.waited_in_vain()
             return
-        state, is_size_unsure = self._writer.state, bool(self._trial_guesses) or self._gradients.are_unknown
+        state = self._writer.state
+        is_size_unsure = bool(self._trial_guesses) or self._gradients.are_unknown
         is_ready = state is WriterState.IDLE or (state is WriterState.UNSIZED and not is_size_unsure)
         if is_ready and self._engine.is_protected:
             self._schedule.tried()
@@ -438,7 +450,8 @@ class Checkpointer(ReleasedCheckpointer):
 
     def snapshot(self, moment: Moment, guesses: list[Guess] | None = None) -> CollectedState:
         """Return the present state, without a copy. ``guesses``: see ``Collector.collect``."""
-        contents, problem = self._contents, "" if self.is_at_forwards else self._engine.loops.problem
+        contents = self._contents
+        problem = "" if self.is_at_forwards else self._engine.loops.problem
         unsought = problem and f"the loop cannot be sought: {problem}"
         with contents.shown():
             # Such a state is only measured. With a device that waits for the next forward: pinning twice costs more.
@@ -490,7 +503,9 @@ class Checkpointer(ReleasedCheckpointer):
 
     def _find_first_step(self, own: OwnCheckpoints) -> None:
         """Find the step at which a program begins whose state is not restored. Rank 0 decides for all."""
-        engine, step, is_loaded = self._engine, 0, own.before_load is not None
+        engine = self._engine
+        step = 0
+        is_loaded = own.before_load is not None
         if engine.resume_step:
             return
         if not ranks.decides():

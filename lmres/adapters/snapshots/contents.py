@@ -47,7 +47,8 @@ from lmres.adapters.variables.tensors import ValueSource
 from lmres.adapters.variables.walk import Walk, walk
 from lmres.errors import CaptureError
 
-ARGUMENTS, LEFT = f"{BESIDE}arguments", f"{BESIDE}left by ended loops"
+ARGUMENTS = f"{BESIDE}arguments"
+LEFT = f"{BESIDE}left by ended loops"
 LIFE_VARIABLES = (
     "MASTER_ADDR",
     "MASTER_PORT",
@@ -72,10 +73,12 @@ class ProgramContents:
     def __init__(self, engine: ProgramEngine, passes: Passes, initial_rng: bytes) -> None:
         self.added: dict[str, Any] = {}
         """Objects that the program has added, by name."""
-        self.passes, self.initial_rng = passes, initial_rng
+        self.passes = passes
+        self.initial_rng = initial_rng
         self.baseline = Baseline()
         self.inputs = SetupInputs()
-        self.sources, self.structure = Sources(engine), Structure(engine)
+        self.sources = Sources(engine)
+        self.structure = Structure(engine)
         self.unfinished: list[Future[object]] = []
         """The futures in the last snapshot that the loop has made, and that were not done."""
         self.set_up = SetUpNotes()
@@ -190,13 +193,15 @@ class ProgramContents:
     def state(self, moment: Moment, guesses: list[Guess] | None, *, process_id: int, unsought: str) -> TrainingState:
         """Return the training state for a snapshot. ``guesses``: see ``Collector``. The others go into its notes."""
         frame, arguments = moment
-        engine, objects = self._engine, self._engine.objects
+        engine = self._engine
+        objects = self._engine.objects
         route, left = engine.loops.route(frame)
         is_in_loop = bool(route.running)
         self._follow_setup_loops()
         found = self.walk(scopes(frame) | self.beside() | {LEFT: left, ARGUMENTS: arguments}, guesses)
         self.edit(found)
-        taken, graph = self.sources.taken(found), nodes.encode(found.graph)
+        taken = self.sources.taken(found)
+        graph = nodes.encode(found.graph)
         route = route if arguments is None else Route((), route.ended)
         self._note_hidden(found.graph, [each.node for each in taken])
         inert = (each for node, each in zip(found.graph, found.objects, strict=True) if node.kind is Kind.INERT)
@@ -237,7 +242,8 @@ class ProgramContents:
 
     def _follow_setup_loops(self) -> None:
         """Switch to the baseline that fits the present setup loops."""
-        depth = self._engine.learned[SETUP_DEPTH] = len(self._engine.loops.setup.calls)
+        depth = len(self._engine.loops.setup.calls)
+        self._engine.learned[SETUP_DEPTH] = depth
         if depth in self._later_baselines:
             self.baseline = self._later_baselines.pop(depth)
             self._first_graph = nodes.encode(self.baseline.graph)
@@ -274,7 +280,8 @@ class ProgramContents:
             if each.is_cuda and not each.requires_grad and each.untyped_storage().nbytes() <= UPDATED_BYTES
         }
         if chosen is None:
-            keys, new = {id(each): key for key, each in self._updated.items()}, self._engine.steps << 32
+            keys = {id(each): key for key, each in self._updated.items()}
+            new = self._engine.steps << 32
             lasting = spread([at for at, each in stored.items() if id(each) in self._stored_before])
             chosen = {keys.get(id(stored[at]), new + at): at for at in lasting}
         updated = {key: stored[at] for key, at in chosen.items() if at in stored}
@@ -285,13 +292,15 @@ class ProgramContents:
 
     def fingerprint(self, *, with_buffers: bool = False) -> int | Late:
         """Return the fingerprint of the parameters, or a ``Late`` one from a device. 0 if they have none."""
-        root, sample = self._engine.objects.roots.in_use(), self._samples.get(with_buffers)
+        root = self._engine.objects.roots.in_use()
+        sample = self._samples.get(with_buffers)
         if root is None:
             return 0
         if sample is None or sample[0]() is not root or not sample[1].holds():
             try:
                 made = Sample((root,), beside=self._updated if with_buffers else None)
-                sample = self._samples[with_buffers] = weakref.ref(root), made
+                sample = weakref.ref(root), made
+                self._samples[with_buffers] = sample
             except CaptureError:
                 return 0
         return sample[1].read()
@@ -340,7 +349,8 @@ class Gradients:
     state: while ``are_watched``, call ``were_dropped`` there."""
 
     def __init__(self, engine: ProgramEngine) -> None:
-        self.are_watched = self._are_left_out = False
+        self.are_watched = False
+        self._are_left_out = False
         self._engine = engine
 
     @property
@@ -357,7 +367,8 @@ class Gradients:
     def were_dropped(self) -> bool:
         """Return False if the last state lacks gradients that the program still has."""
         self.are_watched = False
-        are_dropped = self._engine.learned[_ARE_DROPPED] = not self._exist()
+        are_dropped = not self._exist()
+        self._engine.learned[_ARE_DROPPED] = are_dropped
         return are_dropped or not self._are_left_out
 
     def _exist(self) -> bool:

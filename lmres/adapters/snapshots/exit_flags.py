@@ -72,7 +72,8 @@ def _truths(part: Any, found: Walk, may_be_number: bool) -> Iterator[bool]:
     if part is None or type(part) is bool or (may_be_number and not is_node(part)):
         yield bool(part)
     elif is_node(part):
-        node, value = found.graph[part[0]], found.objects[part[0]]
+        node = found.graph[part[0]]
+        value = found.objects[part[0]]
         if node.kind is Kind.TENSOR and value is not None and value.numel() == 1 and not value.is_meta:
             if (number := value.item()).real % 1 == 0 or may_be_number:  # a loss is no flag
                 yield bool(number)
@@ -104,7 +105,9 @@ def _deciding(test: ast.expr) -> Iterator[ast.expr]:
 
 def _name(node: ast.AST) -> object:
     """Return the name of a variable or an attribute, or a text, which may be a key."""
-    return node.value if isinstance(node, ast.Constant) else getattr(node, "id", None) or getattr(node, "attr", None)
+    if isinstance(node, ast.Constant):
+        return node.value
+    return getattr(node, "id", None) or getattr(node, "attr", None)
 
 
 def _names(trees: Iterable[ast.AST]) -> set[str]:

@@ -29,7 +29,8 @@ class HandlerChanges:
     """Knows what the program's signal handlers have changed. It is the ``Program`` of ``runtime.signals``."""
 
     def __init__(self, engine: ProgramEngine, contents: ProgramContents) -> None:
-        self._engine, self._contents = engine, contents
+        self._engine = engine
+        self._contents = contents
         self._changes: dict[tuple[int, str], dict[object, tuple[object, object]]] = {}
         """By object and place, the values before and after."""
         self._flags: ExitFlags | None = None
@@ -128,7 +129,10 @@ class HandlerChanges:
 def _by_object(found: Walk) -> Iterator[tuple[tuple[int, str], GraphNode]]:
     for each, node in zip(found.objects[1:], found.graph[1:], strict=True):
         if node.kind in (Kind.SCOPE, Kind.OBJECT) and len(node.items) <= MAX_ITEMS:
-            owner = (each.frame if each.names is None else each.names) if type(each) is Scope else each
+            if type(each) is Scope:
+                owner = each.frame if each.names is None else each.names
+            else:
+                owner = each
             yield (id(owner), node.label), node
 
 
@@ -151,4 +155,6 @@ def _put(node: GraphNode, places: dict[Any, Any]) -> None:
 
 def _is(now: object, then: object) -> bool:
     """Return whether a place is unchanged. The numbers of nodes differ between walks, so lists count by length."""
-    return len(now) == len(then) if type(now) is list and type(then) is list else same(now, then)
+    if type(now) is list and type(then) is list:
+        return len(now) == len(then)
+    return same(now, then)

@@ -28,7 +28,9 @@ class Meter:
     def __init__(self, vault: WorkerVault, ranks: int) -> None:
         self._vault = vault
         self._ranks = max(1, ranks)
-        self.capture_s = self.replay_s = self.copy_s = 0.0
+        self.capture_s = 0.0
+        self.replay_s = 0.0
+        self.copy_s = 0.0
         self.copy_steps = 0
         self._before = self._clocks()
 
@@ -39,7 +41,8 @@ class Meter:
 
     def cut(self, *, steps: int, steps_s: float) -> CostSpan:
         """Return the costs since the last cut, and start again at zero."""
-        before, now = self._before, self._clocks()
+        before = self._before
+        now = self._clocks()
         wall_s, worker_s, vault_s, agent_s, idle_s = (max(0.0, b - a) for a, b in zip(before, now, strict=True))
         wall_s = max(wall_s, 1e-6)
         busy = 1 - min(1.0, idle_s / wall_s / (os.cpu_count() or 1))
@@ -55,7 +58,9 @@ class Meter:
             safe_after_s=self._vault.safe_after_s,
             copy_steps=self.copy_steps,
         )
-        self.capture_s = self.replay_s = self.copy_s = 0.0
+        self.capture_s = 0.0
+        self.replay_s = 0.0
+        self.copy_s = 0.0
         self.copy_steps = 0
         self._before = now
         return span

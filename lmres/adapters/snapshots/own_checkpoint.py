@@ -41,7 +41,9 @@ class OwnCheckpoints:
         self.before_save: list[Callable[[bool], None]] = []
         """Called for each save, in any phase and thread, with whether it goes on in the background.
         ``on_save`` is only for those of the training."""
-        self._engine, self._report, self._job_began_s = engine, report, job_began_s
+        self._engine = engine
+        self._report = report
+        self._job_began_s = job_began_s
         for name in checkpoints.OPENERS:
             patches.wrap(table.FILES, torch.serialization, name, self._noticing)
         checkpoints.around_each(self._noticing, "the program's own checkpoints are not noticed")
@@ -113,12 +115,16 @@ def step_of(
     """Return the step of the checkpoint that the set-up has loaded, 0 if nothing shows it. ``held``: all objects of the
     program. ``found``: how its variables differ from the captured ones."""
     models = [each for each in held if issubclass(type(each), torch.nn.Module)]
-    first = captured.loaded.meta["roots"][0]["class"] if captured.loaded.meta["roots"] else ""
+    if captured.loaded.meta["roots"]:
+        first = captured.loaded.meta["roots"][0]["class"]
+    else:
+        first = ""
     for model in [each for each in models if class_name(each) == first][:1]:
         with contextlib.suppress(CaptureError):
             if (saved := hashes.step_saved_with(fingerprint([model]))) is not None:
                 return saved
-    made, then = step_of_optimizers(objects, models), captured.step_of_optimizers()
+    made = step_of_optimizers(objects, models)
+    then = captured.step_of_optimizers()
     if made and then:  # the optimizers have not counted the steps that a gradient scaler skipped
         return captured.step + made - then
     if (counted := step_of_counters(found, captured.step)) is not None:

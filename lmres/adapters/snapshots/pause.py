@@ -30,7 +30,8 @@ class WorkerPause:
     """Pauses this worker when the agent requests it. ``round_s``: returns ``WorkerVault.round_s``."""
 
     def __init__(self, agent: Reporter, *, round_s: Callable[[], float] = lambda: 0.0) -> None:
-        self._agent, self._round_s = agent, round_s
+        self._agent = agent
+        self._round_s = round_s
         self._ignored = 0
         """A request that came too late, or has lasted too long."""
         self._saved = self._last = 0
@@ -51,13 +52,19 @@ class WorkerPause:
 
     def pause(self, step: int, save: Callable[[], bool]) -> None:
         """Pause until the agent lets go. ``save`` is called until it returns True (saved) or raises CanNotSave."""
-        agent, has_reported, marked_s, began_s = self._agent, False, float("-inf"), time.monotonic()
+        agent = self._agent
+        has_reported = False
+        marked_s = float("-inf")
+        began_s = time.monotonic()
         while 0 < (requested := agent.pause_at()) <= step:
-            now_s, is_rehearsal, is_past = time.monotonic(), requested == self._saved, NEXT < requested < step
+            now_s = time.monotonic()
+            is_rehearsal = requested == self._saved
+            is_past = NEXT < requested < step
             if is_rehearsal and step < self._last:
                 return
             if now_s >= began_s + self.limit_s or (is_past and not is_rehearsal):
-                self._ignored, self._saved = requested, 0
+                self._ignored = requested
+                self._saved = 0
                 if is_past:
                     agent.paused(step, not_before=step + 1)
                 elif has_reported:

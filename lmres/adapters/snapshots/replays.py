@@ -20,7 +20,9 @@ class ReplayRunner:
     """Runs a ``Player``, whose results go to the vault. If a replay fails, replays end, but snapshots continue."""
 
     def __init__(self, engine: ProgramEngine, settings: ResumeSettings, vault: WorkerVault, report: Reporter) -> None:
-        self._engine, self._vault, self._report = engine, vault, report
+        self._engine = engine
+        self._vault = vault
+        self._report = report
         self._least_interval = settings.replay_every
         self._replayed_step = -1
         self.player: Player | None = None
@@ -35,7 +37,8 @@ class ReplayRunner:
 
     def use(self, player: Player) -> None:
         """Run another player, whose owner sets its interval and compares its results."""
-        self.player, self._least_interval = player, 0
+        self.player = player
+        self._least_interval = 0
 
     def set_intervals(self, of_snapshots: int, of_replays: int) -> None:
         """Follow the group's intervals. Replays come at steps that have a snapshot."""

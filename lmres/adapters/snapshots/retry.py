@@ -18,7 +18,9 @@ def is_permanent(error: Exception) -> bool:
 
 
 def reason_of(error: Exception) -> str:
-    return str(error) if isinstance(error, LmresError) else f"the capture failed: {describe(error)}"
+    if isinstance(error, LmresError):
+        return str(error)
+    return f"the capture failed: {describe(error)}"
 
 
 class CaptureRetry:

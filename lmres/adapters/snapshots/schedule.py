@@ -58,7 +58,9 @@ class SnapshotSchedule:
         self.pace = pace_of(settings)
         self.meter = Meter(vault, int(os.environ.get("LOCAL_WORLD_SIZE", "1")))
         self.saves = ranks.Saves()
-        self._settings, self._vault, self._on_intervals = settings, vault, on_intervals
+        self._settings = settings
+        self._vault = vault
+        self._on_intervals = on_intervals
         self._agreed: AgreedSteps | None = None
         self._is_requested = False
         self._requested_step = 0
@@ -67,7 +69,8 @@ class SnapshotSchedule:
         self._is_measuring = False  # the time before the first capture says nothing about a step
         self._last_step = 0  # the last one whose capture began, or was left out on purpose
         self._held_by: int | None = None  # the pid of the vault that has that step, or does not need it
-        self._reported_miss = self._replaced_miss = 0
+        self._reported_miss = 0
+        self._replaced_miss = 0
         self._has_reported_overdue = False
         self._shortage: BufferShortage | None = None
         self._told_s = 0.0  # from the last capture to the last report of the pace
@@ -81,7 +84,9 @@ class SnapshotSchedule:
             if self.pace.is_measured:
                 self._on_intervals(self.pace.interval, agreed.replay_interval)
         if self.is_forced(step):
-            return Urgency.FORCED if self._may_force else Urgency.WANTED
+            if self._may_force:
+                return Urgency.FORCED
+            return Urgency.WANTED
         if self.pace.is_due(step) or self._is_requested:
             return Urgency.WANTED
         if step == self.saves.step:  # rank 0 has written the program's own checkpoint
@@ -133,7 +138,10 @@ class SnapshotSchedule:
             if self.pace.choice.steps > self.pace.interval:
                 self._request_step(step)  # a slower rank hears of the longer interval first, and would skip this step
             self.send_pace()
-        self._is_measuring, self._steps, self._last_step, self._held_by = True, 0, step, None
+        self._is_measuring = True
+        self._steps = 0
+        self._last_step = step
+        self._held_by = None
 
     def sealed(self, *, blocking_s: float, beside_s: float) -> None:
         """Note that the vault has a snapshot, for which the program has waited and a thread has worked so long."""
@@ -174,7 +182,8 @@ class SnapshotSchedule:
         return self.pace.is_late(steps=self._steps, since_s=since_s) or since_s > self._told_s + STALE_S
 
     def send_pace(self) -> None:
-        meter, self._told_s = self.meter, self.meter.since_s
+        meter = self.meter
+        self._told_s = self.meter.since_s
         overhead = self.pace.overhead(self._told_s, meter.capture_s, meter.replay_s)
         self._vault.pace(choice=self.pace.choice, overhead=overhead)
 
@@ -185,13 +194,16 @@ class SnapshotSchedule:
         due = max(self.pace.due_before(step), extra_step if extra_step < step else 0)
         if due > max(self._last_step, started_at):
             return due
-        return self._last_step if self._held_by != self._vault.pid else 0
+        if self._held_by != self._vault.pid:
+            return self._last_step
+        return 0
 
     def report_missed(self, missed: int, step: int, *, is_put_off: bool, is_suspended: bool = False) -> None:
         """At the boundary of ``step``, have the other ranks drop a ``missed`` one, and ask for an extra step as soon as
         a buffer is free. ``is_put_off``: the state is unfit for a snapshot, which the user learns in another way.
         ``is_suspended``: this rank could not capture an extra step yet."""
-        pace, vault = self.pace, self._vault
+        pace = self.pace
+        vault = self._vault
         if self._last_step > 0 and not self._has_reported_overdue:
             self._watch_shortage(step, is_put_off=is_put_off or is_suspended)
         extra_step = pace.extra_step(step, self._step_s())

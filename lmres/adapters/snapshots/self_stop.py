@@ -78,13 +78,17 @@ class Causes:
         if any(isinstance(statement.node, (ast.If, ast.While)) for _, statement in calls_to(frame)):
             return self.of(frame, found, step)
         stop = self.of(frame, found, step) if found.statement not in self._unclocked else None  # it may end each step
-        return stop if stop is not None and stop.cause == "clock" else None
+        if stop is not None and stop.cause == "clock":
+            return stop
+        return None
 
     def of(self, frame: FrameType, found: Exit, step: int) -> Stop:
-        test, function = getattr(found.statement.node, "test", None), function_of(frame)
+        test = getattr(found.statement.node, "test", None)
+        function = function_of(frame)
         if test is None:
             return Stop(step)
-        walked, is_header = self._contents.walk(scopes(frame)), isinstance(found.statement.node, ast.While)
+        walked = self._contents.walk(scopes(frame))
+        is_header = isinstance(found.statement.node, ast.While)
         clocked = Clocked(frame, walked)
         if not (names := clocked.names(test, function)):
             self._unclocked.add(found.statement)
@@ -111,7 +115,8 @@ def _limits(
     parts: list[tuple[ast.expr, Function]] = []
     match test:
         case ast.UnaryOp(op=ast.Not(), operand=operand):
-            parts, is_true = [(operand, within)], not is_true
+            parts = [(operand, within)]
+            is_true = not is_true
         case ast.BoolOp(op=op, values=values) if isinstance(op, ast.Or) is is_true:
             parts = [(each, within) for each in values]
         case ast.Call(func=called, args=arguments):  # such as ``any_rank(x)`` and ``flag.item()``
@@ -121,7 +126,8 @@ def _limits(
         case ast.Compare(left=ast.Call() as left, comparators=[ast.Constant(value=0)]):
             parts = [(left, within)]
         case ast.Compare() | ast.BoolOp():
-            nodes, frame = list(ast.walk(test)), clocked.running[within]
+            nodes = list(ast.walk(test))
+            frame = clocked.running[within]
             if not any(isinstance(each, (ast.Call, ast.Mod)) for each in nodes) and not clocked.names(test, within):
                 with contextlib.suppress(NameError, AttributeError, TypeError, LookupError):  # it was not evaluated
                     code = compile(ast.Expression(test), "<lmres>", "eval")
@@ -183,4 +189,6 @@ def _number(value: Any) -> Any:
 def _is_flag(value: Any) -> bool:
     """Return whether a small value is a truth value, and no time."""
     number = _number(value)
-    return bool(number % 1 == 0) if type(value) is torch.Tensor else type(number) in (bool, int) and number in (0, 1)
+    if type(value) is torch.Tensor:
+        return bool(number % 1 == 0)
+    return type(number) in (bool, int) and number in (0, 1)

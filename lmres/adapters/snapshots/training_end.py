@@ -38,28 +38,41 @@ class TrainingEnd:
         self.has_vault = True
         self.has_failed = False
         """Whether the program has raised an exception that it did not catch."""
-        self._engine, self._checkpointer, self._report, self._signals = engine, checkpointer, report, signals
-        self._handlers, self._causes = HandlerChanges(engine, contents), Causes(contents)
+        self._engine = engine
+        self._checkpointer = checkpointer
+        self._report = report
+        self._signals = signals
+        self._handlers = HandlerChanges(engine, contents)
+        self._causes = Causes(contents)
         self._captured_at = -1
         """The step at which the end of an inner loop was captured."""
-        contents.edit, checkpointer.objection = self._handlers.hide, self._handlers.objection
+        contents.edit = self._handlers.hide
+        checkpointer.objection = self._handlers.objection
         if signals is not None:
-            signals.program, self._handlers.unseen_signal = self._handlers, lambda: signals.unseen
+            signals.program = self._handlers
+            self._handlers.unseen_signal = lambda: signals.unseen
 
     def at_forward(self, frame: FrameType) -> None:
         if self._signals is not None:
             self._signals.at_forward(frame)
 
     def left_loop(self, frame: FrameType, found: Exit) -> None:
-        engine, checkpointer, signals = self._engine, self._checkpointer, self._signals
-        step, is_idle = engine.steps, engine.steps == engine.started_at
+        engine = self._engine
+        checkpointer = self._checkpointer
+        signals = self._signals
+        step = engine.steps
+        is_idle = engine.steps == engine.started_at
         if found.is_inner:
             if self._captured_at != step and not (signals is not None and signals.is_interrupted):
                 self._capture(self._causes.of_inner, frame, found)
             return
         if signals is not None and ((flag := self._handlers.changed_flag(frame)) or signals.is_interrupted):
-            has_changes, may_cut_rounds = bool(flag) or self._handlers.has_changes(frame), engine.loops.may_cut_rounds()
-            is_cut = (has_changes or not signals.has_own) if may_cut_rounds else has_changes and not found.iterators
+            has_changes = bool(flag) or self._handlers.has_changes(frame)
+            may_cut_rounds = engine.loops.may_cut_rounds()
+            if may_cut_rounds:
+                is_cut = has_changes or not signals.has_own
+            else:
+                is_cut = has_changes and not found.iterators
             # The program has long since dealt with a request such as "save now", and has trained on.
             was_served = signals.is_long_ago and self._handlers.has_seen_changes and not has_changes
             if is_cut or not (found.is_counted or was_served):

@@ -118,8 +118,13 @@ class SnapshotWriter:
         self.copier = Copier()
         self.nonfinite_step = -1
         """The last step that has no snapshot because its parameters are not finite."""
-        self._engine, self.vault, self._report = engine, vault, report
-        self._schedule, self._hashes, self._numbers, self._topology = schedule, hashes, numbers, topology
+        self._engine = engine
+        self.vault = vault
+        self._report = report
+        self._schedule = schedule
+        self._hashes = hashes
+        self._numbers = numbers
+        self._topology = topology
         self._divergence = divergence
         self._on_sealed = on_sealed
         self._reservation = _Reservation()
@@ -131,7 +136,9 @@ class SnapshotWriter:
     def state(self) -> WriterState:
         if self._capture is not None:
             return WriterState.COPYING
-        return WriterState.IDLE if self._reservation.requests else WriterState.UNSIZED
+        if self._reservation.requests:
+            return WriterState.IDLE
+        return WriterState.UNSIZED
 
     @property
     def saved_step(self) -> int:
@@ -213,7 +220,8 @@ class SnapshotWriter:
 
     def _await_grant(self, step: int) -> Grant | None:
         """Return the larger buffer if it comes soon. Else an extra step replaces this one."""
-        vault, end_s = self.vault, time.monotonic() + GROWTH_S
+        vault = self.vault
+        end_s = time.monotonic() + GROWTH_S
         while (grant := vault.poll_grant(step)) is None and vault.agreed.not_before <= step:
             if time.monotonic() >= end_s:
                 break

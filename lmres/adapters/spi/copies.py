@@ -27,8 +27,11 @@ def problem_of(module: torch.nn.Module) -> str:
     """Return why a copy of the module must not be computed; empty if it may."""
     modules = list(module.modules())
     functions = [call for each in modules for call in (each.forward, type(each).__call__)]
-    classes, inside = set(), set(map(id, modules))
-    waiting, seen, size = deque[object](modules), set[int](), 0
+    classes = set()
+    inside = set(map(id, modules))
+    waiting = deque[object](modules)
+    seen = set[int]()
+    size = 0
     while waiting:
         value = waiting.popleft()
         if isinstance(value, _SHARED) or id(value) in seen:

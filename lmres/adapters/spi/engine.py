@@ -123,7 +123,9 @@ class Engine(Memory, Protocol):
         """End protection at once. During the set-up, ``refuse`` would wait for the first training forward."""
 
 
-Loop = Reads = Steps = Engine
+Loop = Engine
+Reads = Loop
+Steps = Loop
 KeptState, Objects, Hooks = AddedStates, Collection, SimpleNamespace
 """Names of earlier releases."""
 

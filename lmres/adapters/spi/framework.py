@@ -161,7 +161,8 @@ class Framework(ReleasedFramework):
             patch: Changes the module. It may raise.
             cost: What is lost if the patch fails. By default the adapter's ``cost``.
         """
-        names, lost = (module,) if isinstance(module, str) else module, cost or self.cost
+        names = (module,) if isinstance(module, str) else module
+        lost = cost or self.cost
 
         def run(imported: ModuleType) -> None:
             self.fit.awaited.pop(names, None)

@@ -32,7 +32,9 @@ _SYSTEM = frozenset({"posix", "_io", "_socket"})
 def problem_of(functions: Collection[Any], classes: Collection[type]) -> str:
     """Return why these functions must not be called an extra time; empty if they may. ``classes``: those of all objects
     that the module holds, whose methods may be called."""
-    waiting, seen, kinds = list(functions), set(), set(classes)
+    waiting = list(functions)
+    seen = set()
+    kinds = set(classes)
     while waiting:
         function = waiting.pop()
         code = getattr(function, "__code__", None)
@@ -143,7 +145,10 @@ def _may_be_used(value: object) -> bool:
             return False
         return holder is None or isinstance(holder, (ModuleType, type)) or _is_process_generator(holder)
     if isinstance(value, (MethodType, functools.partial)):
-        held = [value.__self__] if isinstance(value, MethodType) else [*value.args, *value.keywords.values()]
+        if isinstance(value, MethodType):
+            held = [value.__self__]
+        else:
+            held = [*value.args, *value.keywords.values()]
         return all(map(_may_be_used, held)) or _is_process_generator(held[0])
     if isinstance(value, (tuple, frozenset)):
         return all(map(_may_be_used, value))

@@ -18,8 +18,14 @@ _R = TypeVar("_R")
 class ReleasedEngine:
     """What an adapter may still read and call on the engine."""
 
-    skipping = is_far = logging = may_jump = begins_late = has_failed = False
-    iterators = log_length = 0
+    skipping = False
+    is_far = False
+    logging = False
+    may_jump = False
+    begins_late = False
+    has_failed = False
+    iterators = 0
+    log_length = 0
     phase: Phase
 
     @functools.cached_property

@@ -92,14 +92,17 @@ def version_of(tensor: torch.Tensor) -> int:
 
 
 def _items(container: Any) -> Any:
-    return dict.values(container) if isinstance(container, dict) else container
+    if isinstance(container, dict):
+        return dict.values(container)
+    return container
 
 
 def sample_of(container: Any) -> Sequence[object]:
     """Return some items of a long container."""
     if isinstance(container, (list, tuple, str, bytes)):
         return [*container[:: len(container) // SAMPLED_ITEMS + 1], container[-1]]
-    items, half = _items(container), SAMPLED_ITEMS // 2
+    items = _items(container)
+    half = SAMPLED_ITEMS // 2
     return [*islice(items, half), *(() if isinstance(container, (set, frozenset)) else islice(reversed(items), half))]
 
 
@@ -109,7 +112,10 @@ def leaves(items: Iterable[Any], depth: int = 2) -> Iterator[Any]:
         yield item
         kind = type(item)
         if depth and kind not in ATOMS and not issubclass(kind, (torch.Tensor, type)):
-            inner = item if kind in _SEQUENCES or issubclass(kind, dict) else getattr(item, "__dict__", ())
+            if kind in _SEQUENCES or issubclass(kind, dict):
+                inner = item
+            else:
+                inner = getattr(item, "__dict__", ())
             yield from leaves(islice(_items(inner), 8), depth - 1)
 
 
@@ -136,7 +142,9 @@ def _signature(container: Any, sample: Sequence[object]) -> object:
 
 
 def _size(value: Any) -> int:
-    return len(value) if type(value) in (*_SEQUENCES, dict, set) else 0
+    if type(value) in (*_SEQUENCES, dict, set):
+        return len(value)
+    return 0
 
 
 def digest_of_long(container: Any) -> int:

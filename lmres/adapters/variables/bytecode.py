@@ -59,13 +59,18 @@ class Flow:
             at, depth, slots = todo.pop()
             if at in self.depths:
                 continue
-            each, slots = self.instructions[at], tuple(slot for slot in slots if slot < depth)
+            each = self.instructions[at]
+            slots = tuple(slot for slot in slots if slot < depth)
             if each.opname == "FOR_ITER":
                 slots = (*slots, depth - ITERATOR_SLOTS)
             elif begins_delegation(each):
                 slots = (*slots, depth - 1)
-            self.depths[at], self._iterators[at] = depth, slots
-            after = [(self.index(each.argval), depth + _effect(each, jump=True))] if each.opcode in _JUMPS else []
+            self.depths[at] = depth
+            self._iterators[at] = slots
+            if each.opcode in _JUMPS:
+                after = [(self.index(each.argval), depth + _effect(each, jump=True))]
+            else:
+                after = []
             if each.opname not in _ENDS and at + 1 < len(self.instructions):
                 after.append((at + 1, depth + _effect(each, jump=False)))
             todo += [(*pair, slots) for pair in after]
@@ -87,20 +92,26 @@ class Flow:
 
     def iterators(self, offset: int) -> tuple[int, ...]:
         """Return the slots with the iterators of the running ``for`` loops and ``yield from``, outermost first."""
-        return self._iterators.get(self.index(offset), ()) if offset >= 0 else ()
+        if offset >= 0:
+            return self._iterators.get(self.index(offset), ())
+        return ()
 
     def callee(self, offset: int) -> int | None:
         """Return the lowest slot that this instruction uses if it is a call."""
         at = self.index(offset)
         each = self.instructions[at]
-        return self.depths[at] + _effect(each, jump=False) - 1 if each.opname in _CALLS else None
+        if each.opname in _CALLS:
+            return self.depths[at] + _effect(each, jump=False) - 1
+        return None
 
     def asked_iterator(self, offset: int) -> int | None:
         """Return the slot of the iterator from which this instruction takes the next item of a ``for`` loop."""
         at = self.index(offset)
         while self.instructions[at].opname == "EXTENDED_ARG":
             at += 1
-        return self.depths[at] - ITERATOR_SLOTS if self.instructions[at].opname == "FOR_ITER" else None
+        if self.instructions[at].opname == "FOR_ITER":
+            return self.depths[at] - ITERATOR_SLOTS
+        return None
 
     def yield_number(self, offset: int) -> int:
         """Return at which ``yield`` of the code a suspended generator waits, from 1. An edit may keep that number."""
@@ -113,7 +124,8 @@ class Flow:
 
     def shared_loops(self, offset: int, other: int) -> int:
         """Return how many of the iterators at ``offset`` belong to loops that also run at the ``other`` one."""
-        here, there = self._loops(offset), self._loops(other)
+        here = self._loops(offset)
+        there = self._loops(other)
         return sum(1 for mine, theirs in zip(here, there, strict=False) if mine == theirs)
 
     def _loops(self, offset: int) -> list[int]:
@@ -138,7 +150,10 @@ class Flow:
         if at not in self._variables:
             in_loops = _reached([at], self._next) & _reached([at], self._previous)
             assigned = frozenset(name for each in in_loops for name in _used(self.instructions[each])[0])
-            local = frozenset(self.code.co_varnames) if self.code.co_flags & CO_OPTIMIZED else assigned
+            if self.code.co_flags & CO_OPTIMIZED:
+                local = frozenset(self.code.co_varnames)
+            else:
+                local = assigned
             self._variables[at] = assigned, local - self._read_elsewhere - self._live.get(at, local)
         return self._variables[at]
 
@@ -160,8 +175,12 @@ class Flow:
         todo = sorted(live)
         while todo:
             at = todo.pop()
-            targets, (stored, read) = self._next[at], used[at]
-            now = live[targets[0]] if len(targets) == 1 else frozenset[str]().union(*map(live.__getitem__, targets))
+            targets = self._next[at]
+            (stored, read) = used[at]
+            if len(targets) == 1:
+                now = live[targets[0]]
+            else:
+                now = frozenset[str]().union(*map(live.__getitem__, targets))
             now = now.difference(stored).union(read) if stored or read else now
             if now != live[at]:
                 live[at] = now
@@ -183,7 +202,9 @@ def begins_delegation(instruction: dis.Instruction) -> bool:
 def _effect(instruction: dis.Instruction, *, jump: bool) -> int:
     if instruction.opname == "RETURN_GENERATOR":  # the value that starts a generator, which is dropped next
         return 1
-    return 0 if instruction.opname == "GEN_START" else dis.stack_effect(instruction.opcode, instruction.arg, jump=jump)
+    if instruction.opname == "GEN_START":
+        return 0
+    return dis.stack_effect(instruction.opcode, instruction.arg, jump=jump)
 
 
 def _used(instruction: dis.Instruction) -> tuple[tuple[str, ...], tuple[str, ...]]:
@@ -191,10 +212,15 @@ def _used(instruction: dis.Instruction) -> tuple[tuple[str, ...], tuple[str, ...
     name = instruction.opname
     if not name.startswith(("LOAD", "STORE", "DELETE")) or not any(kind in name for kind in _VARIABLES):
         return (), ()
-    names = instruction.argval if type(instruction.argval) is tuple else (instruction.argval,)
+    if type(instruction.argval) is tuple:
+        names = instruction.argval
+    else:
+        names = (instruction.argval,)
     if name == "STORE_FAST_LOAD_FAST":
         return names[:1], names[1:] if names[0] != names[1] else ()
-    return (names, ()) if name.startswith("STORE") else ((), names)
+    if name.startswith("STORE"):
+        return (names, ())
+    return ((), names)
 
 
 def _reached(todo: list[int], edges: Mapping[int, list[int]]) -> set[int]:

@@ -53,8 +53,10 @@ class Description(str):
 
 def pairs(then: Graph, now: Graph) -> dict[int, int]:
     """Return for the nodes of one graph those of the other that are of the same class and in the same place."""
-    found, taken = {0: 0}, {0}
-    scopes, others = then[0].parts(), now[0].parts()
+    found = {0: 0}
+    taken = {0}
+    scopes = then[0].parts()
+    others = now[0].parts()
     for is_beside in (False, True):
         waiting: deque[tuple[Part, Part]] = deque(
             (part, others.get(name)) for name, part in scopes.items() if (name[0] == BESIDE) is is_beside
@@ -67,7 +69,8 @@ def pairs(then: Graph, now: Graph) -> dict[int, int]:
                 found[a[0]] = b[0]
                 taken.add(b[0])
                 if not then[a[0]].is_plain:
-                    theirs, mine = now[b[0]].parts(), then[a[0]].parts()
+                    theirs = now[b[0]].parts()
+                    mine = then[a[0]].parts()
                     waiting += [(part, theirs.get(place)) for place, part in mine.items() if is_node(part)]
     return found
 
@@ -75,15 +78,21 @@ def pairs(then: Graph, now: Graph) -> dict[int, int]:
 def first_of(graph: Graph, part: list[int], first: Graph, was: Part) -> GraphNode | None:
     """Return the node that the object in this part had in the baseline. ``was``: what the baseline has in its place."""
     node = graph[part[0]]
-    index = (was[0] if is_node(was) else None) if node.kind in IMMUTABLE else node.first
-    return first[index] if index is not None and index < len(first) and first[index].label == node.label else None
+    if node.kind in IMMUTABLE:
+        index = was[0] if is_node(was) else None
+    else:
+        index = node.first
+    if index is not None and index < len(first) and first[index].label == node.label:
+        return first[index]
+    return None
 
 
 def is_unchanged(graph: Graph, part: Part, first: Graph, was: Part) -> bool:
     """Return whether a place has the same value or object as in the baseline. The object's parts may have changed."""
     if not (is_node(part) and is_node(was)):
         return same(part, was)
-    node, old = graph[part[0]], first[was[0]]
+    node = graph[part[0]]
+    old = first[was[0]]
     if node.kind not in IMMUTABLE:
         return bool(node.first == was[0])
     has_same_data = node.kind is Kind.SCOPE or same(node.data, old.data)
@@ -93,7 +102,9 @@ def is_unchanged(graph: Graph, part: Part, first: Graph, was: Part) -> bool:
 def unassigned(node: GraphNode, first: GraphNode | None) -> dict[PartKey, Part]:
     """Return the parts of the baseline's node, without the variables that a running loop assigns."""
     found = first.parts() if first is not None else {}
-    return {k: v for k, v in found.items() if k not in (node.data or ())} if node.kind is Kind.SCOPE else found
+    if node.kind is Kind.SCOPE:
+        return {k: v for k, v in found.items() if k not in (node.data or ())}
+    return found
 
 
 class _Visit(NamedTuple):
@@ -122,11 +133,13 @@ def differences(
         lost: Those that are known to differ.
         unseen: Gets the objects that the loop has made, and that cannot be compared.
     """
-    here, before = now[0].parts(), first[0].parts() if first else {}
+    here = now[0].parts()
+    before = first[0].parts() if first else {}
     waiting = deque[_Visit]()
     for name, part in then[0].parts().items():
         if name[0] != BESIDE and name in here:
-            path, is_own = nodes.path_of("", then[0], name), is_own_module(name.partition(":")[0])
+            path = nodes.path_of("", then[0], name)
+            is_own = is_own_module(name.partition(":")[0])
             waiting.append(_Visit(path, part, here[name], before.get(name, MISSING), MISSING, is_own))
     seen = set(left)
     while waiting:
@@ -137,7 +150,8 @@ def differences(
             continue
         if a[0] in seen:
             continue
-        node, other = then[a[0]], now[b[0]] if is_node(b) else None
+        node = then[a[0]]
+        other = now[b[0]] if is_node(b) else None
         if unseen is not None and node.first is None and is_opaque(node) and node.label != "numpy:memmap":
             unseen.append(f"{path} ({_shown(then, a)}) cannot be seen into")
         if node.kind is Kind.INERT:
@@ -160,7 +174,9 @@ def differences(
         if a[0] in lost or _is_lost(node, old, other):
             yield VariableDifference(path, _shown(then, a), MISSING, is_settled=False)
         elif node.kind in _WITH_PARTS:
-            theirs, olds, firsts = _parts(now, other), unassigned(node, old), old.parts() if old is not None else {}
+            theirs = _parts(now, other)
+            olds = unassigned(node, old)
+            firsts = old.parts() if old is not None else {}
             for at, part in _parts(then, node).items():
                 if is_node(part) or not same(part, theirs.get(at, MISSING)):
                     b, was, began = (parts.get(at, MISSING) for parts in (theirs, olds, firsts))
@@ -205,7 +221,8 @@ def _is_alike(then: GraphNode, now: GraphNode) -> bool:
     if then.kind is not now.kind:
         return False
     if then.kind in (Kind.TENSOR, Kind.ARRAY):
-        a, b = Described(*then.data), Described(*now.data)
+        a = Described(*then.data)
+        b = Described(*now.data)
         is_other_constant = a.holds == b.holds == ValueSource.CONSTANT and a.where != b.where
         return a.holds == ValueSource.KEPT or (a.shape == b.shape and a.dtype == b.dtype and not is_other_constant)
     if then.kind is Kind.FILE:
@@ -222,7 +239,10 @@ def _shown(graph: Graph, part: Part) -> object:
         return node.data
     if node.kind in (Kind.TENSOR, Kind.ARRAY):
         described = Described(*node.data)
-        sample = f" with hash {described.where:016x}"[:-10] if described.holds == ValueSource.CONSTANT else ""
+        if described.holds == ValueSource.CONSTANT:
+            sample = f" with hash {described.where:016x}"[:-10]
+        else:
+            sample = ""
         return Description(f"{'a tensor' if node.kind is Kind.TENSOR else 'an array'} {list(described.shape)}{sample}")
     if node.label == "range":
         return Description(f"a range up to {node.data[1]}")
@@ -231,4 +251,6 @@ def _shown(graph: Graph, part: Part) -> object:
 
 def _short(value: object) -> str:
     text = repr(value)
-    return text if len(text) <= _SHOWN else text[: _SHOWN - 3] + "..."
+    if len(text) <= _SHOWN:
+        return text
+    return text[: _SHOWN - 3] + "..."

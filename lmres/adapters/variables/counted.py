@@ -24,10 +24,13 @@ class Counted:
     )
 
     def __init__(self, source: Any, since: int, on_end: Callable[[int], None]) -> None:
-        self.source, self.on_end = source, on_end
+        self.source = source
+        self.on_end = on_end
         self.since = since
         """The completed steps when the count began, at a forward. -1: the count says nothing about its place."""
-        self.taken = self.at_forward = self.first_batch = 0
+        self.taken = 0
+        self.at_forward = 0
+        self.first_batch = 0
         self.first_sketch = 0
         """Identifies the first batch up to rounding errors, if it has floats on a GPU."""
         self.feeds: list[Counted] = []

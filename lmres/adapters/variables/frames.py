@@ -40,10 +40,15 @@ def variables(frame: FrameType, only: Container[str] | None = None) -> dict[str,
     """Return the variables of a function's frame. Before 3.13, ``f_locals`` would keep their values alive."""
     if _VERSION >= (3, 13):
         return {name: value for name, value in frame.f_locals.items() if only is None or name in only}
-    code, found = frame.f_code, {}
-    cells, first = {*code.co_cellvars, *code.co_freevars}, _first_slot(frame)
+    code = frame.f_code
+    found = {}
+    cells = {*code.co_cellvars, *code.co_freevars}
+    first = _first_slot(frame)
     for at, name in enumerate(_names(code)):
-        value = read_pointer(first + at * _WORD) if only is None or name in only else MISSING
+        if only is None or name in only:
+            value = read_pointer(first + at * _WORD)
+        else:
+            value = MISSING
         if name in cells and type(value) is CellType:
             value = contents(value)
         if value is not MISSING:
@@ -98,7 +103,8 @@ def release_overwritten(frame: FrameType) -> None:
 @contextlib.contextmanager
 def shown_at(frame: FrameType, offset: int, stack: Mapping[int, object]) -> Iterator[None]:
     """Let ``offset`` and ``on_stack`` show the frame before this instruction, with these values by slot."""
-    outer, _shown[id(frame)] = _shown.get(id(frame)), (offset, stack)
+    outer = _shown.get(id(frame))
+    _shown[id(frame)] = (offset, stack)
     try:
         yield
     finally:
@@ -113,7 +119,9 @@ def is_shown(frame: FrameType) -> bool:
 
 
 def offset(frame: FrameType) -> int:
-    return _shown[id(frame)][0] if is_shown(frame) else frame.f_lasti
+    if is_shown(frame):
+        return _shown[id(frame)][0]
+    return frame.f_lasti
 
 
 def on_stack(frame: FrameType, slot: int) -> Any:
@@ -175,12 +183,15 @@ def read_pointer(address: int) -> Any:
     if word & _INTEGER == _INTEGER:
         return ctypes.c_ssize_t(word).value >> _INTEGER.bit_length()
     pointer = ctypes.c_size_t(word & ~_BORROWED)
-    return ctypes.py_object.from_buffer(pointer).value if pointer.value else MISSING
+    if pointer.value:
+        return ctypes.py_object.from_buffer(pointer).value
+    return MISSING
 
 
 def write_pointer(address: int, value: object) -> None:
     """Replace the object whose pointer lies at this address. ``MISSING`` writes a null pointer."""
-    old, owns = read_pointer(address), not _word(address) & _BORROWED
+    old = read_pointer(address)
+    owns = not _word(address) & _BORROWED
     pointer = 0
     if value is not MISSING:
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(value))
@@ -192,7 +203,9 @@ def write_pointer(address: int, value: object) -> None:
 
 def _record(frame: FrameType) -> int:
     """Return the address of the record that ends with the slots. Since 3.11 the frame object only points to it."""
-    return id(frame) if _VERSION < (3, 11) else _word(id(frame) + object.__basicsize__ + _WORD)
+    if _VERSION < (3, 11):
+        return id(frame)
+    return _word(id(frame) + object.__basicsize__ + _WORD)
 
 
 def _first_slot(frame: FrameType) -> int:

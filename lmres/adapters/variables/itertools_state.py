@@ -44,7 +44,9 @@ def reduce(iterator: Any) -> tuple[Any, ...]:
     if kind is itertools.cycle:
         return _reduce_cycle(iterator, source)
     if source is MISSING:  # it is used up
-        return (kind, ()) if kind is itertools.chain else (kind, (iter([]), 0), 0)
+        if kind is itertools.chain:
+            return (kind, ())
+        return (kind, (iter([]), 0), 0)
     if kind is itertools.chain:
         active = _object(iterator, "active")
         return kind, (), (source,) if active is MISSING else (source, active)

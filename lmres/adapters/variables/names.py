@@ -75,7 +75,10 @@ def label_of(named: object) -> str:
 def find(label: str) -> Any:
     """Return the class or function of this name, if its module is imported and walked."""
     module, _, name = label.partition(":")
-    found = sys.modules.get(module, MISSING) if is_walked(module) or module in _COMPUTING else MISSING
+    if is_walked(module) or module in _COMPUTING:
+        found = sys.modules.get(module, MISSING)
+    else:
+        found = MISSING
     for part in name.split("."):
         found = getattr(found, "__dict__", {}).get(part, MISSING)
     found = _unbound(found)
@@ -85,7 +88,9 @@ def find(label: str) -> Any:
 def find_class(label: str) -> object:
     """Return what ``find`` does, or else the only class of this name: a function may have made it."""
     found = find(label)
-    return _search(label) if found is MISSING and is_walked(label.partition(":")[0]) else found
+    if found is MISSING and is_walked(label.partition(":")[0]):
+        return _search(label)
+    return found
 
 
 @functools.cache
@@ -93,7 +98,9 @@ def _search(label: str) -> object:
     name = label.partition(":")[2]
     found = [each for each in subclasses(object) if each.__qualname__ == name and label_of(each) == label]
     # A function defines its class again in each call. They are interchangeable if they have bound the same values.
-    return found[-1] if len(set(map(_bound_values, found))) == 1 else MISSING
+    if len(set(map(_bound_values, found))) == 1:
+        return found[-1]
+    return MISSING
 
 
 def _bound_values(kind: type) -> tuple[object, ...]:
@@ -112,7 +119,9 @@ forget_classes = _search.cache_clear
 
 
 def _unbound(member: Any) -> Any:
-    return member.__func__ if type(member) in (staticmethod, classmethod) else member
+    if type(member) in (staticmethod, classmethod):
+        return member.__func__
+    return member
 
 
 def libraries_of(labels: Iterable[str]) -> frozenset[str]:
@@ -134,7 +143,9 @@ def find_callable(label: str, libraries: Collection[str] = ()) -> object:
     if label.startswith(_OPERATOR) and not label.endswith("from_file"):
         found = vars(torch).get(label.removeprefix(_OPERATOR))
         return found if label_of(found) == label else MISSING
-    return find(label) if _may_be_called(label, libraries) else _PLAIN_TYPES.get(label, MISSING)
+    if _may_be_called(label, libraries):
+        return find(label)
+    return _PLAIN_TYPES.get(label, MISSING)
 
 
 def label_of_code(function: types.FunctionType) -> str:

@@ -26,7 +26,8 @@ MAX_TEXT = 1024
 """A longer text gets a node."""
 BESIDE = "<"
 """Begins the attributes of the first node that are no scopes, such as the list of the optimizers."""
-_LARGE_INT, _ODD_TEXT = 1, 2
+_LARGE_INT = 1
+_ODD_TEXT = 2
 _T = TypeVar("_T")
 _RECORDS = ("builtins:dict", "builtins:list")
 
@@ -122,7 +123,8 @@ def same(a: object, b: object) -> bool:
 def below(graph: Graph, part: Part, path: str = "") -> Iterator[tuple[str, GraphNode]]:
     """Yield each node that can be reached from this part, with the shortest path to it. What lies in the iterator of a
     data loader is left out, since the loader has other ways to its place."""
-    waiting, seen = deque([(path, part)] if is_node(part) else []), set()
+    waiting = deque([(path, part)] if is_node(part) else [])
+    seen = set()
     while waiting:
         path, (index,) = waiting.popleft()
         if index not in seen:
@@ -135,11 +137,16 @@ def below(graph: Graph, part: Part, path: str = "") -> Iterator[tuple[str, Graph
 def path_of(path: str, node: GraphNode, place: PartKey) -> str:
     """Return the name of a part in messages."""
     if type(place) is str:
-        name = place.lstrip("./:") if path else place.removeprefix("__main__").lstrip(":") + " "
+        if path:
+            name = place.lstrip("./:")
+        else:
+            name = place.removeprefix("__main__").lstrip(":") + " "
         return f"{path}.{name}".replace(" .", ".").lstrip(".")
     if node.kind in (Kind.SCOPE, Kind.GENERATOR):
         return f"{path}.<loop>".replace(" .", ".").lstrip(".")
-    return path if node.kind is Kind.ITERATOR else f"{path}[{place[0] if type(place) is tuple else place!r}]"
+    if node.kind is Kind.ITERATOR:
+        return path
+    return f"{path}[{place[0] if type(place) is tuple else place!r}]"
 
 
 def encode(value: object) -> bytes:
@@ -161,13 +168,19 @@ def _spelled(value: object) -> object:
         return msgspec.msgpack.Ext(_LARGE_INT, hex(value).encode())
     if type(value) is str and not value.isascii():
         raw = value.encode(errors="surrogatepass")
-        return value if raw == value.encode(errors="ignore") else msgspec.msgpack.Ext(_ODD_TEXT, raw)
+        if raw == value.encode(errors="ignore"):
+            return value
+        return msgspec.msgpack.Ext(_ODD_TEXT, raw)
     if isinstance(value, msgspec.Struct):
         return list(map(_spelled, msgspec.structs.astuple(value)))
     if type(value) is dict:
         return {key: _spelled(each) for key, each in value.items()}
-    return list(map(_spelled, value)) if isinstance(value, (list, tuple)) else value
+    if isinstance(value, (list, tuple)):
+        return list(map(_spelled, value))
+    return value
 
 
 def _unspelled(code: int, data: memoryview) -> int | str:
-    return int(bytes(data), 16) if code == _LARGE_INT else bytes(data).decode(errors="surrogatepass")
+    if code == _LARGE_INT:
+        return int(bytes(data), 16)
+    return bytes(data).decode(errors="surrogatepass")

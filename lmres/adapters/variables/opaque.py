@@ -35,7 +35,8 @@ def is_opaque(node: GraphNode) -> bool:
 def inside(graph: Graph, part: Part, known: Collection[int] = ()) -> Iterator[tuple[int, bool]]:
     """Yield an iterator and the nodes from which it may take its items, each with whether a generator holds it.
     ``known``: nodes that are left out."""
-    waiting, seen = [(part, 2, False)], set(known)
+    waiting = [(part, 2, False)]
+    seen = set(known)
     while waiting:
         part, depth, is_in_generator = waiting.pop()
         if not is_node(part) or part[0] in seen:

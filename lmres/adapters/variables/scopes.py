@@ -61,7 +61,8 @@ def stack(frame: FrameType | None) -> list[FrameType]:
     and lmres are left out, and so is whatever has started the main module."""
     found = []
     while frame is not None:
-        module, source = module_of(frame), frame.f_code.co_filename
+        module = module_of(frame)
+        source = frame.f_code.co_filename
         if module.partition(".")[0] not in _MACHINERY or (not source.startswith("<") and is_program(source)):
             found.append(frame)
             if module == "__main__" and frame.f_code.co_name == "<module>":
@@ -138,8 +139,12 @@ def scopes(frame: FrameType | None, *, of_set_up: bool = False, setup_calls: Cal
     """Return the scopes up to this frame, by names that the next process has too. ``of_set_up``: without the functions
     that a loop has called. ``setup_calls``: in place of those from ``set_setup_calls``."""
     found: dict[str, Scope] = {}
-    running, is_inner = stack(frame), False
-    setup_frames = setup_depth(running) if setup_calls is None else common_depth(setup_calls, running)
+    running = stack(frame)
+    is_inner = False
+    if setup_calls is None:
+        setup_frames = setup_depth(running)
+    else:
+        setup_frames = common_depth(setup_calls, running)
     for depth, each in enumerate(running):
         scope = scope_of(each)
         if depth < setup_frames:

@@ -60,11 +60,13 @@ class Tensors:
         scratch: Iterable[torch.Tensor],
         guesses: list[Guess] | None,
     ) -> None:
-        self._baseline, self._guesses = baseline, guesses
+        self._baseline = baseline
+        self._guesses = guesses
         self._is_first = not baseline.graph
         self._room = FIRST_BYTES
         self._room_for_arrays = FIRST_BYTES
-        self._kept, self._kept_ids = kept, {id(each): where for each, where in kept}
+        self._kept = kept
+        self._kept_ids = {id(each): where for each, where in kept}
         self._scratch = {_storage(each) for each in scratch}
         self._by_storage: dict[int, list[torch.Tensor]] | None = None
         self._stored: list[tuple[GraphNode, torch.Tensor]] = []
@@ -83,23 +85,32 @@ class Tensors:
                 node.values = list(vars(tensor).values())
             return
         if id(tensor) in self._kept_ids:
-            holds, where = ValueSource.KEPT, self._kept_ids[id(tensor)]
+            holds = ValueSource.KEPT
+            where = self._kept_ids[id(tensor)]
         elif not _has_values(tensor) or (self._scratch and _storage(tensor) in self._scratch):
             is_left = node.first is not None or self._is_first or tensor.is_meta or is_freed(tensor)
             node.kind = Kind.INERT if is_left or _storage(tensor) in self._scratch else Kind.UNKNOWN
             return
         elif (base := self._base_of(tensor)) is not None:
-            holds, where, node.items = ValueSource.VIEW, [list(tensor.stride()), tensor.storage_offset()], [base]
+            holds = ValueSource.VIEW
+            where = [list(tensor.stride()), tensor.storage_offset()]
+            node.items = [base]
         elif self._is_first:
-            holds, where = ValueSource.CONSTANT, self._baseline.add_tensor(tensor)
+            holds = ValueSource.CONSTANT
+            where = self._baseline.add_tensor(tensor)
         elif node.first is not None and self._baseline.is_constant(tensor, self._guesses):
-            holds, where = ValueSource.CONSTANT, self._baseline.graph[node.first].data[1]
+            holds = ValueSource.CONSTANT
+            where = self._baseline.graph[node.first].data[1]
         else:
             holds = ValueSource.STORED
             self._stored.append((node, tensor))
         grad = 2 if _has_graph(tensor) else int(tensor.requires_grad)
-        is_parameter, is_sharded = isinstance(tensor, torch.nn.Parameter), hasattr(type(tensor), "device_mesh")
-        shape = [] if isinstance(tensor, torch.nn.parameter.UninitializedTensorMixin) else list(tensor.shape)
+        is_parameter = isinstance(tensor, torch.nn.Parameter)
+        is_sharded = hasattr(type(tensor), "device_mesh")
+        if isinstance(tensor, torch.nn.parameter.UninitializedTensorMixin):
+            shape = []
+        else:
+            shape = list(tensor.shape)
         device = "cuda" if tensor.is_cuda else "cpu"
         node.data = [int(holds), where, shape, NAMES.get(tensor.dtype, ""), device, grad, is_parameter, is_sharded]
         is_plain_constant = holds == ValueSource.CONSTANT and type(tensor) is torch.Tensor
@@ -120,7 +131,9 @@ class Tensors:
                         self._by_storage[_storage(each)].append(each)
             alike = self._by_storage.get(_storage(tensor), ())
             base = next((e for e in alike if e.data_ptr() == tensor.data_ptr() and e.numel() >= tensor.numel()), None)
-        return base if base is not None and base.dtype == tensor.dtype and not tensor.is_conj() else None
+        if base is not None and base.dtype == tensor.dtype and not tensor.is_conj():
+            return base
+        return None
 
     def join_views(self, parts: Mapping[int, list[int]]) -> None:
         """Let a tensor that the loop has made stay a view of another such one. ``parts``: of all objects, by id."""
@@ -147,8 +160,14 @@ class Tensors:
             node.kind = Kind.INERT if node.first is not None or self._is_first or _is_mapped(value) else Kind.UNKNOWN
             return
         shape, dtype = (list(value.shape), value.dtype.str) if is_numpy else ([len(value)], memoryview(value).format)
-        first = self._baseline.graph[node.first].data if node.first is not None else None
-        digest = digest_of_array(value) if self._is_first or (first and first[0] == ValueSource.CONSTANT) else None
+        if node.first is not None:
+            first = self._baseline.graph[node.first].data
+        else:
+            first = None
+        if self._is_first or (first and first[0] == ValueSource.CONSTANT):
+            digest = digest_of_array(value)
+        else:
+            digest = None
         if self._is_first or (first and first[1:3] == [digest, shape]):
             node.data = [int(ValueSource.CONSTANT), digest, shape, dtype]
             if self._is_first and is_numpy and value.nbytes <= self._room_for_arrays:
@@ -177,7 +196,8 @@ class Tensors:
         shards = 0
         for group in groups.values():
             if len(group) >= BUNDLED_FROM:
-                name, rows = f"bundle {len(found) - shards}", [tensor.detach() for _, tensor in group]
+                name = f"bundle {len(found) - shards}"
+                rows = [tensor.detach() for _, tensor in group]
                 found[name] = self._bundle(rows)
                 if rows[0].is_cuda and self._guesses is not None:
                     parts[name] = rows
@@ -226,7 +246,9 @@ def _has_values(tensor: torch.Tensor) -> bool:
 
 def _storage(tensor: torch.Tensor) -> int:
     is_dense = type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.layout is torch.strided
-    return int(tensor.untyped_storage().data_ptr()) if is_dense else -id(tensor)
+    if is_dense:
+        return int(tensor.untyped_storage().data_ptr())
+    return -id(tensor)
 
 
 def _is_mapped(value: object) -> bool:

@@ -51,7 +51,8 @@ _VALUES: dict[type, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
     torch.device: (str, torch.device),
 }
 _MAKERS = {kind.__name__: make for kind, (_, make) in _VALUES.items()}
-_NUMPY, _MAPPED = "numpy:", "memmap"
+_NUMPY = "numpy:"
+_MAPPED = "memmap"
 _PANDAS = "pandas:"
 MAX_CELLS = 4096
 _BIT_GENERATORS = ("PCG64", "PCG64DXSM", "MT19937", "Philox", "SFC64")
@@ -59,7 +60,8 @@ _BIT_GENERATORS = ("PCG64", "PCG64DXSM", "MT19937", "Philox", "SFC64")
 
 def viewer(kind: type) -> Callable[[Any], GraphNode] | None:
     """Return what makes the node of such an object, None if it is of another kind."""
-    numpy, label = sys.modules.get("numpy"), names.label_of(kind)
+    numpy = sys.modules.get("numpy")
+    label = names.label_of(kind)
     if kind in _VALUES:
         return lambda value: GraphNode(Kind.VALUE, kind.__name__, data=_VALUES[kind][0](value))
     if issubclass(kind, enum.Enum):
@@ -135,7 +137,8 @@ def _of_numpy(cell: Any) -> object:
 
 
 def _fill_table(frame: Any, state: str) -> None:
-    pandas, (index, titles, columns) = sys.modules["pandas"], json.loads(state)
+    pandas = sys.modules["pandas"]
+    (index, titles, columns) = json.loads(state)
     made = pandas.DataFrame({at: pandas.Series(cells, dtype=dtype) for at, (dtype, cells) in enumerate(columns)})
     made.index, made.columns = (
         here if json.dumps(here.tolist(), default=str) == json.dumps(then) else then
@@ -151,7 +154,9 @@ def is_table(node: GraphNode) -> bool:
 def make_value(node: GraphNode) -> object:
     if node.label == _MAPPED:
         (path, dtype, offset, shape), numpy = node.data, sys.modules["numpy"]
-        return MISSING if numpy.dtype(dtype).hasobject else numpy.memmap(path, dtype, "r", offset, tuple(shape))
+        if numpy.dtype(dtype).hasobject:
+            return MISSING
+        return numpy.memmap(path, dtype, "r", offset, tuple(shape))
     if node.label in _MAKERS:
         return _MAKERS[node.label](node.data)
     if node.label.startswith(_PANDAS):
@@ -159,7 +164,9 @@ def make_value(node: GraphNode) -> object:
     if node.label.startswith(_NUMPY):
         return sys.modules["numpy"].frombuffer(node.data, dtype=node.label.removeprefix(_NUMPY))[0]
     kind = names.find_class(node.label)
-    return kind.__members__.get(node.data, MISSING) if isinstance(kind, enum.EnumMeta) else MISSING
+    if isinstance(kind, enum.EnumMeta):
+        return kind.__members__.get(node.data, MISSING)
+    return MISSING
 
 
 def _state_of(value: Any) -> object:
@@ -169,8 +176,12 @@ def _state_of(value: Any) -> object:
         version, words, gauss = random.Random.getstate(value)
         return [version, array("I", words).tobytes(), gauss]
     if isinstance(value, io.StringIO):
-        return None if value.closed else [value.getvalue(), value.tell()]
-    return json.dumps(rng.state_of(value)) if rng.is_generator(value) else value.get_obj().value
+        if value.closed:
+            return None
+        return [value.getvalue(), value.tell()]
+    if rng.is_generator(value):
+        return json.dumps(rng.state_of(value))
+    return value.get_obj().value
 
 
 def with_state(node: GraphNode, live: Any) -> object:
@@ -196,7 +207,8 @@ def with_state(node: GraphNode, live: Any) -> object:
 
 
 def _fresh(node: GraphNode) -> object:
-    name, numpy = node.label.partition(":")[2], sys.modules.get("numpy")
+    name = node.label.partition(":")[2]
+    numpy = sys.modules.get("numpy")
     if is_table(node) and "pandas" in sys.modules:
         return sys.modules["pandas"].DataFrame()
     if node.label.startswith("torch"):

@@ -80,7 +80,9 @@ def show_only(base: type, attributes: Sequence[str]) -> None:
 
 
 def _viewer(kind: Any) -> Viewer:
-    label, module, numpy = label_of(kind), _defining_module(kind), sys.modules.get("numpy")
+    label = label_of(kind)
+    module = _defining_module(kind)
+    numpy = sys.modules.get("numpy")
     if (found := _BY_TYPE.get(kind) or values.viewer(kind)) is not None:
         return found
     for base, special in (*SPECIAL.items(), *_BY_BASE.items()):
@@ -93,13 +95,17 @@ def _viewer(kind: Any) -> Viewer:
     if issubclass(kind, torch.optim.Optimizer) or (is_walked(module) and _layout(kind).is_plain):
         return functools.partial(_object, label, _layout(kind).base, _layout(kind).slots)
     if hasattr(kind, "__next__") and module != "unittest.mock":  # libraries put mocks in place of what is missing
-        return _iterator if module in ("builtins", "itertools", "collections", "_collections", "array") else _hidden
+        if module in ("builtins", "itertools", "collections", "_collections", "array"):
+            return _iterator
+        return _hidden
     if kind.__name__ == "SummaryWriter" and module.startswith(("torch.", "tensorboardX.")):
         return _board
     if module.partition(".")[0] == "tqdm" and hasattr(kind, "update"):  # it goes on counting
         return lambda bar: _with(label, {name: vars(bar)[name] for name in ("iterable", "n") if name in vars(bar)})
     is_unknown = module in ("_hashlib", "_blake2", "_sha3", "ctypes") or (is_walked(module) and module != "builtins")
-    return _unknown if is_unknown or kind is RemovableHandle else _inert
+    if is_unknown or kind is RemovableHandle:
+        return _unknown
+    return _inert
 
 
 def _defining_module(kind: type) -> str:
@@ -134,10 +140,14 @@ def _hidden(value: object) -> GraphNode:
 
 def _unknown(value: Any) -> GraphNode:
     """An object in C. What it would pickle is only hashed, to notice that it changes."""
-    kind, state = type(value), b""
+    kind = type(value)
+    state = b""
     if kind not in _stateless and kind is not RemovableHandle:
         try:
-            state = value.digest() if hasattr(kind, "hexdigest") else pickle.dumps(value)
+            if hasattr(kind, "hexdigest"):
+                state = value.digest()
+            else:
+                state = pickle.dumps(value)
         except Exception:  # its class decides what is raised
             state = b""
         if not 0 < len(state) < _MAX_STATE_BYTES:
@@ -195,7 +205,8 @@ def _object(label: str, base: Any, slots: dict[str, types.MemberDescriptorType],
     if issubclass(base, dict):
         node.keys, node.items = list(base.keys(value)), list(base.values(value))
     elif base is not object:
-        node.items, node.data = list(base.__iter__(value)), value.maxlen if base is deque else None
+        node.items = list(base.__iter__(value))
+        node.data = value.maxlen if base is deque else None
     return node
 
 
@@ -243,7 +254,9 @@ def _own_hooks(hooks: dict[int, object]) -> list[int]:
 def _is_own(function: object) -> bool:
     inner = function.func if type(function) is functools.partial else function
     code = getattr(inner, "__code__", None)
-    return is_program(code.co_filename) if code is not None else is_own_module(str(type(inner).__module__))
+    if code is not None:
+        return is_program(code.co_filename)
+    return is_own_module(str(type(inner).__module__))
 
 
 def set_attribute(owner: Any, name: str, value: object) -> None:
@@ -281,14 +294,18 @@ def _set_in_dict(owner: object, name: str, value: object) -> None:
     own: Any = _own(owner)
     key: str | int = name
     if issubclass(type(owner), torch.nn.Module) and name[0] in MEMBERS:
-        own, key = own[MEMBERS[name[0]]], name[1:]
+        own = own[MEMBERS[name[0]]]
+        key = name[1:]
     elif name.startswith(late_hooks.PREFIX):  # only its iteration installs one, which may do more than that
         own, key = late_hooks.find(own, _is_own).get(name, ({}, name))
     elif name.startswith(HOOKS) and " " in name:
         hooks, at = name.split()
         own, known = own[hooks], _own_hooks(own[hooks])
         is_new = int(at) >= len(known) and value is not MISSING
-        key = RemovableHandle(own).id if is_new else known[min(int(at), len(known) - 1)]
+        if is_new:
+            key = RemovableHandle(own).id
+        else:
+            key = known[min(int(at), len(known) - 1)]
     if value is MISSING:
         own.pop(key, None)
     else:
@@ -306,7 +323,9 @@ def set_items(owner: Any, keys: Sequence[object] | None, items: Sequence[object]
 
 def _class_of(node: GraphNode, like: object) -> object:
     """Return the node's class. That of the object in its place comes first, because it may have no name."""
-    return type(like) if label_of(type(like)) == node.label else names.find_class(node.label)
+    if label_of(type(like)) == node.label:
+        return type(like)
+    return names.find_class(node.label)
 
 
 def empty(node: GraphNode, like: object) -> object:
@@ -332,7 +351,9 @@ def joined(node: GraphNode, items: Sequence[Any], like: object) -> object:
     if node.label in _JOINERS:
         return _JOINERS[node.label](*items)
     if node.label == _BOUND:  # only the method that the program has chosen
-        return getattr(items[0], items[1]) if getattr(like, "__name__", "") == items[1] else MISSING
+        if getattr(like, "__name__", "") == items[1]:
+            return getattr(items[0], items[1])
+        return MISSING
     kind = _class_of(node, like)
     if isinstance(kind, type) and issubclass(kind, (tuple, frozenset)) and is_walked(kind.__module__):
         return _base_of(kind).__new__(kind, items)
@@ -344,7 +365,8 @@ def joined(node: GraphNode, items: Sequence[Any], like: object) -> object:
 
 def _function(value: types.FunctionType) -> GraphNode:
     """Show the closure, and what else a function of the program holds."""
-    module, found = str(value.__globals__.get("__name__")), {}
+    module = str(value.__globals__.get("__name__"))
+    found = {}
     is_own = is_program(value.__code__.co_filename)
     is_inner = value.__closure__ or (is_own and value.__name__ == "<lambda>")
     if is_inner and (is_own or (is_walked(module) and module.partition(".")[0] != "torch")):
@@ -381,14 +403,20 @@ def _builtin(value: Any) -> GraphNode:
 
 def _frame(kind: Kind, label: str, scope: Scope) -> GraphNode:
     """Show the variables that may be read again, and the iterators of the running loops."""
-    found, frame = scope.variables(), scope.frame
+    found = scope.variables()
+    frame = scope.frame
     if scope.names is not None:  # most globals are definitions and imports
         found = {name: each for name, each in found.items() if _may_hold(name, each)}
     if frame is None:
         return _with(label, found, kind)
-    code, flow, offset = frame.f_code, flow_of(frame.f_code), frames.offset(frame)
+    code = frame.f_code
+    flow = flow_of(frame.f_code)
+    offset = frames.offset(frame)
     assigned, unread = flow.variables(offset)
-    kept = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount] if kind is Kind.GENERATOR else ()
+    if kind is Kind.GENERATOR:
+        kept = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
+    else:
+        kept = ()
     dead = {name for name in unread if name not in kept and not isinstance(found.get(name), (str, int, os.PathLike))}
     node = _with(label, {name: each for name, each in found.items() if name not in dead}, kind, sorted(assigned))
     if scope.is_of_setup:
@@ -410,7 +438,8 @@ def _may_hold(name: str, value: Any) -> bool:
 
 
 def _generator(value: Any) -> GraphNode:
-    frame, name = value.gi_frame, getattr(value.gi_code, "co_qualname", value.gi_code.co_name)
+    frame = value.gi_frame
+    name = getattr(value.gi_code, "co_qualname", value.gi_code.co_name)
     if value.gi_running:  # its frame is one of the scopes
         return _inert(value)
     if frame is None:
@@ -430,7 +459,9 @@ def yield_of(generator: Any) -> int:
     if frame is None:
         return ENDED
     has_begun = getattr(generator, "gi_suspended", frame.f_lasti >= 0)
-    return flow_of(frame.f_code).yield_number(frame.f_lasti) if has_begun else 0
+    if not has_begun:
+        return 0
+    return flow_of(frame.f_code).yield_number(frame.f_lasti)
 
 
 def _iterator(value: Any) -> GraphNode:
@@ -442,7 +473,10 @@ def _iterator(value: Any) -> GraphNode:
         return _hidden(value)
     if make is iter and len(arguments) == 1 and type(arguments[0]) is range and state[:1] not in ([], [None]):
         arguments, state = (arguments[0][state[0] :],), []  # as newer versions tell it
-    source = getattr(arguments[0], "__self__", None) if make is iter and len(arguments) == 2 else None
+    if make is iter and len(arguments) == 2:
+        source = getattr(arguments[0], "__self__", None)
+    else:
+        source = None
     if label_of(make) not in ITERATORS or (source is not None and look(source).kind in (Kind.INERT, Kind.UNKNOWN)):
         return _hidden(value)
     if make is iter and state == [0]:  # the iterator of a dictionary is made again as one of a list
@@ -470,12 +504,16 @@ def _file(file: Any) -> GraphNode:
         data = [file.name if isinstance(file.name, str) else "", file.mode, getattr(file, "encoding", None), at, size]
     except (OSError, ValueError, AttributeError):  # it is no file on a disk, or the program will meet the error itself
         return _inert(file)
-    return _hidden(file) if at is None else GraphNode(Kind.FILE, "file", data=data)
+    if at is None:
+        return _hidden(file)
+    return GraphNode(Kind.FILE, "file", data=data)
 
 
 def _queue(value: queue.Queue[object]) -> GraphNode:
     waiting = list(value.queue)[:1]
-    return _hidden(value) if waiting and isinstance(waiting[0], (torch.Tensor, tuple, list, dict)) else _inert(value)
+    if waiting and isinstance(waiting[0], (torch.Tensor, tuple, list, dict)):
+        return _hidden(value)
+    return _inert(value)
 
 
 def _dict_view(view: object) -> GraphNode:
@@ -485,7 +523,9 @@ def _dict_view(view: object) -> GraphNode:
 
 def _future(value: Future[object]) -> GraphNode:
     has_result = value.done() and not value.cancelled() and value.exception() is None
-    return GraphNode(Kind.TUPLE, FINISHED, items=[value.result()]) if has_result else _inert(value)
+    if has_result:
+        return GraphNode(Kind.TUPLE, FINISHED, items=[value.result()])
+    return _inert(value)
 
 
 def _finished(result: object = None) -> Future[object]:

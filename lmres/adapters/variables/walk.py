@@ -75,7 +75,8 @@ def walk(
     tensors = Tensors(baseline, kept, scratch, guesses)
     objects: list[Any] = [None]
     parts: dict[int, list[int]] = {}
-    skipped, is_first = set(map(id, left_out)), not baseline.graph
+    skipped = set(map(id, left_out))
+    is_first = not baseline.graph
 
     def part(value: object) -> Part:
         if type(value) is str and len(value) <= MAX_TEXT:
@@ -83,7 +84,8 @@ def walk(
         value = value.source if type(value) is Counted else value
         known = parts.get(id(value))
         if known is None:
-            known = parts[id(value)] = [len(objects)]
+            known = [len(objects)]
+            parts[id(value)] = known
             objects.append(value)
         return known
 
@@ -188,12 +190,16 @@ def _elements(value: Any) -> int:
         return _length(value)
     if issubclass(type(value), torch.Tensor):
         return int(value.numel())
-    return int(value.size) if type(value).__name__ == "ndarray" else 0
+    if type(value).__name__ == "ndarray":
+        return int(value.size)
+    return 0
 
 
 def _long(value: Any, baseline: Baseline, first: int | None, guesses: list[Guess] | None) -> GraphNode | None:
     """Return the node of a long container that is not walked, None if it is."""
-    sample, label, count = sample_of(value), label_of(type(value)), len(value)
+    sample = sample_of(value)
+    label = label_of(type(value))
+    count = len(value)
     if count <= ANY_SIZE_UP_TO and isinstance(sample[0], (torch.nn.Module, torch.nn.Parameter)):
         return None
     if not baseline.graph:
@@ -205,12 +211,17 @@ def _long(value: Any, baseline: Baseline, first: int | None, guesses: list[Guess
         fits = count <= MAX_ATOMS
     else:
         fits = count <= ANY_SIZE_UP_TO or (count <= MAX_ITEMS and _bytes(value) <= MAX_BYTES)
-    return None if fits else GraphNode(Kind.LONG, label, data=digest_of_long(value))
+    if fits:
+        return None
+    return GraphNode(Kind.LONG, label, data=digest_of_long(value))
 
 
 def _log(value: Any) -> GraphNode | None:
     """Return the node of a list that begins with many dictionaries of atoms, which only the list holds."""
-    older = value[:-LONG_FROM] if type(value) is list and type(value[0]) is dict else []
+    if type(value) is list and type(value[0]) is dict:
+        older = value[:-LONG_FROM]
+    else:
+        older = []
     del older[len(list(itertools.takewhile(_HOLDERS.__ge__, map(sys.getrefcount, older)))) :]
     if len(older) < 4 * LONG_FROM or set(map(type, older)) != {dict}:
         return None

@@ -119,7 +119,8 @@ class _SetUps:
     """The baselines of both processes. They show which object is which, and what a new setting has changed."""
 
     def __init__(self, graph: Graph, rules: WriteRules, first: Graph | None, fresh: Walk | None) -> None:
-        self._graph, self._rules = graph, rules
+        self._graph = graph
+        self._rules = rules
         self.first = first or []
         self.fresh = list(fresh.graph) if fresh is not None else []
         self.objects = fresh.objects if fresh is not None else []
@@ -159,8 +160,12 @@ class _SetUps:
             if not differing:
                 continue
             holder = self.objects[twin]
-            live = holder.variables() if first.kind is Kind.SCOPE else views.look(holder).parts()
-            fresh = self.fresh[twin] = copy.copy(fresh)
+            if first.kind is Kind.SCOPE:
+                live = holder.variables()
+            else:
+                live = views.look(holder).parts()
+            fresh = copy.copy(fresh)
+            self.fresh[twin] = fresh
             for place, part in differing.items():
                 if _is_same(part, live.get(place, MISSING)):
                     fresh.set_parts([place], part)
@@ -168,7 +173,9 @@ class _SetUps:
 
     def twin_of(self, node: GraphNode) -> int | None:
         """Return the node of ``fresh`` that stands for this captured one, if both set-ups have made it."""
-        return None if node.first is None else self._pairs.get(node.first)
+        if node.first is None:
+            return None
+        return self._pairs.get(node.first)
 
     def is_setting(self, name: object, part: Part, live: object, was: _Was) -> bool:
         """Return whether the loop has not changed this place, and the new set-up has put something else there."""
@@ -187,7 +194,8 @@ class _SetUps:
         else:
             is_untouched = self.objects[was.fresh[0]] is live
             if is_node(part):
-                then, now = self._graph[part[0]], self.fresh[was.fresh[0]]
+                then = self._graph[part[0]]
+                now = self.fresh[was.fresh[0]]
                 is_other_value = then.kind is Kind.VALUE and not same(then.data, now.data)
                 is_other_class = then.label != now.label and then.kind is not Kind.GENERATOR
                 return is_untouched and (is_other_value or is_other_class)
@@ -236,7 +244,9 @@ class GraphWriter:
         first: Graph | None = None,
         fresh: Walk | None = None,
     ) -> None:
-        self._graph, self._tensors, self._rules = graph, tensors, rules
+        self._graph = graph
+        self._tensors = tensors
+        self._rules = rules
         self._set_ups = _SetUps(graph, rules, first, fresh)
         self._libraries = names.libraries_of(node.label for node in self._set_ups.fresh if node.data != views.NAMED)
         # By node, the objects that earlier writes have made or found.
@@ -290,15 +300,20 @@ class GraphWriter:
 
     def make(self, part: Part) -> Any:
         """Return a new object for this part."""
-        self._placed, self._depth = {}, max(self._depth, _Depth.OBJECTS)
+        self._placed = {}
+        self._depth = max(self._depth, _Depth.OBJECTS)
         return self._whole(part, MISSING)
 
     def _write(self, roots: Mapping[str, object]) -> dict[str, Any]:
-        self._placed, self._taken, self._has_moved, self.problems = {}, set(), False, []
+        self._placed = {}
+        self._taken = set()
+        self._has_moved = False
+        self.problems = []
         self.lost = set()
         names.forget_classes()
         first, fresh = (graph[0].parts() if graph else {} for graph in (self._set_ups.first, self._set_ups.fresh))
-        found, self._is_outermost = {}, self._rules.has_new_length
+        found = {}
+        self._is_outermost = self._rules.has_new_length
         for is_beside in (False, True):
             self._builds = self._depth is _Depth.ALL and not is_beside
             for name, part in self._graph[0].parts().items():
@@ -334,7 +349,9 @@ class GraphWriter:
         """Return the object for a part, or ``MISSING``. ``is_member``: it is a parameter or buffer of a module."""
         if not is_node(part):
             return self._renamed(part) if type(part) is str else part
-        index, node, live = part[0], self._graph[part[0]], bare(live)
+        index = part[0]
+        node = self._graph[part[0]]
+        live = bare(live)
         if index in self._rules.own or (self._depth is _Depth.PLAIN and node.kind not in IMMUTABLE):
             return live
         if node.is_record and not self._rules.renames and id(live) not in self._rules.in_place:
@@ -352,9 +369,12 @@ class GraphWriter:
                 if node.kind is Kind.OBJECT and id(live) in set_ups.dataset_items:
                     live = MISSING
                 is_free = id(live) not in self._taken and id(live) not in set_ups.reserved
-                target, like, nodes = live if is_free else MISSING, live, _Nodes()
+                target = live if is_free else MISSING
+                like = live
+                nodes = _Nodes()
             else:
-                target = like = set_ups.objects[twin]
+                target = set_ups.objects[twin]
+                like = target
                 nodes = _Nodes(first, set_ups.fresh[twin])
             made = self._tried(lambda: self._mutable(index, target, like, nodes, is_member))
             if made is MISSING:
@@ -366,7 +386,8 @@ class GraphWriter:
     def _record(self, index: int, node: GraphNode) -> object:
         """Return a plain list or dictionary of atoms, by a short way: a log may have very many."""
         if index not in self._placed:
-            made = self._placed[index] = self._built.setdefault(index, [] if node.keys is None else {})
+            made = self._built.setdefault(index, [] if node.keys is None else {})
+            self._placed[index] = made
             made.clear()
             if node.keys is None:
                 made.extend(node.items)
@@ -388,7 +409,9 @@ class GraphWriter:
         # A container in a new place may only have the address of one that the set-up had made and the program had
         # dropped. Here that one may still be in use.
         has_other_keys = bool(node.keys and first.keys) and set(node.places()).isdisjoint(first.places())
-        return twin if self._depth is _Depth.ALL and not has_other_keys else None
+        if self._depth is _Depth.ALL and not has_other_keys:
+            return twin
+        return None
 
     def _renamed(self, text: str) -> str:
         for old, new in self._rules.renames.items():
@@ -405,9 +428,14 @@ class GraphWriter:
             return live
         view = _view(live, node)
         if node.kind is Kind.VALUE:
-            data = self._renamed(node.data) if node.label in values.PATHS else node.data
+            if node.label in values.PATHS:
+                data = self._renamed(node.data)
+            else:
+                data = node.data
             is_there = view and same(view.data, data)
-            return live if is_there else values.make_value(GraphNode(node.kind, node.label, data=data))
+            if is_there:
+                return live
+            return values.make_value(GraphNode(node.kind, node.label, data=data))
         if self._set_ups.has_new_size(node, was) and view:
             return live
         items = self._items(node, view, was)[1]
@@ -415,7 +443,9 @@ class GraphWriter:
             return live
         self._drain()  # a partial copies its keywords
         is_complete = len(items) == len(node.items) or node.label in (views.REFERENCE, views.FINISHED)
-        return views.joined(node, items, live) if is_complete else MISSING
+        if is_complete:
+            return views.joined(node, items, live)
+        return MISSING
 
     def _mutable(self, index: int, live: object, like: object, was: _Nodes, is_member: bool) -> object:
         """Write an object that can change. ``live``: the one that may be changed. ``like``: one whose parts may be."""
@@ -460,9 +490,11 @@ class GraphWriter:
         if live is not MISSING:
             like = live
         elif node.data == views.NAMED:
-            live = like = like if _view(like, node) is not None else self._function(node)
+            live = like if _view(like, node) is not None else self._function(node)
+            like = live
         elif self._rules.makes_objects or _view(like, node) is not None or not self._is_of_library(node):
-            live = self._built[index] = views.empty(node, like)
+            live = views.empty(node, like)
+            self._built[index] = live
             if names.libraries_of([node.label]) & self._libraries:  # it holds functions of its base classes too
                 self._libraries |= names.libraries_of(map(names.label_of, type(live).__mro__))
             if not self._builds and isinstance(live, _BUILT_BY_PROGRAM):
@@ -478,9 +510,12 @@ class GraphWriter:
         return not is_own_module(node.label.partition(":")[0]) and bool(names.libraries_of([node.label]))
 
     def _function(self, node: GraphNode) -> object:
-        found, code = names.find_callable(node.label, self._libraries), node.parts().get(views.CODE)
+        found = names.find_callable(node.label, self._libraries)
+        code = node.parts().get(views.CODE)
         is_found = code is None or (type(found) is types.FunctionType and names.label_of_code(found) == code)
-        return found if is_found else names.new_closure(node.label, str(code), self._libraries)
+        if is_found:
+            return found
+        return names.new_closure(node.label, str(code), self._libraries)
 
     def _fill(self, node: GraphNode, target: object, like: object, was: _Nodes) -> None:
         view = _view(like, node)
@@ -492,12 +527,16 @@ class GraphWriter:
             if items and type(items[0]) is values.Records:
                 older = decode(items[0], list[dict[Any, Any]])
                 items[:1] = map(self._renamed_record, older) if self._rules.renames else older
-            is_set, is_stale = isinstance(target, set), False
+            is_set = isinstance(target, set)
+            is_stale = False
             if any(map(is_node, node.items if is_set else node.keys or ())):
                 self._drain()  # an object is hashed by its parts, which may have changed since it was put in
                 has: Any = set.__contains__ if is_set else dict.__contains__
                 is_stale = not all(has(target, each) for each in (items if is_set else keys or ()))
-            old = [*(view.keys or ()), *view.items] if view is not None and target is like else None
+            if view is not None and target is like:
+                old = [*(view.keys or ()), *view.items]
+            else:
+                old = None
             new = [*(keys or ()), *items]
             if is_stale or old is None or len(old) != len(new) or not all(map(_is_same, old, new)):
                 views.set_items(target, keys, items)
@@ -505,8 +544,12 @@ class GraphWriter:
     def _fill_attributes(
         self, node: GraphNode, target: object, view: GraphNode | None, was: _Nodes, *, is_new: bool = False
     ) -> None:
-        here = dict(zip(view.names, view.values, strict=True)) if view is not None else {}
-        first, fresh = compare.unassigned(node, was.first), was.fresh.parts() if was.fresh is not None else {}
+        if view is not None:
+            here = dict(zip(view.names, view.values, strict=True))
+        else:
+            here = {}
+        first = compare.unassigned(node, was.first)
+        fresh = was.fresh.parts() if was.fresh is not None else {}
         is_inner = node.kind is Kind.SCOPE and was.first is None
         is_module = issubclass(type(target), torch.nn.Module)
         for name, part in zip(node.names, node.values, strict=True):
@@ -528,7 +571,10 @@ class GraphWriter:
         is_of_loop = was.first is None or bool(node.items and not was.first.items)
         if is_of_loop and node.keys is None and not self._rules.renames and list not in map(type, node.items):
             return None, list(node.items)
-        here = dict(zip(view.places(), view.items, strict=True)) if view is not None else {}
+        if view is not None:
+            here = dict(zip(view.places(), view.items, strict=True))
+        else:
+            here = {}
         first, fresh = (each.parts() if each is not None else {} for each in was)
         keys_here = list(view.keys or ()) if view is not None else []
         found = {}
@@ -554,14 +600,18 @@ class GraphWriter:
         """Return a tensor of a model. The model shows best which is which: a variable may be elsewhere in its list."""
         twin = self._set_ups.twin_of(node)
         if is_member:
-            known = live if isinstance(live, torch.Tensor) else self._of_models.get(index, MISSING)
+            if isinstance(live, torch.Tensor):
+                known = live
+            else:
+                known = self._of_models.get(index, MISSING)
             live = self._tensors.kept(node, known, may_build=self._builds and twin is None)
             if live is not MISSING:
                 self._of_models[index] = live
         live = self._of_models.get(index, live if twin is None else self._set_ups.objects[twin])
         if not isinstance(live, torch.Tensor):
             return MISSING
-        described, is_setting = Described(*node.data), False
+        described = Described(*node.data)
+        is_setting = False
         if first is not None and not described.is_parameter and described.dtype != Described(*first.data).dtype:
             live.data = live.data.to(DTYPES[described.dtype])  # the first forward has converted this buffer
         if first is not None and twin is not None and Described(*first.data).grad == described.grad:
@@ -571,8 +621,10 @@ class GraphWriter:
         return live
 
     def _tensor(self, index: int, live: Any, like: object, was: _Nodes, is_member: bool) -> object:
-        node, set_ups = self._graph[index], self._set_ups
-        described, is_old = Described(*node.data), was.first is not None and live is not MISSING
+        node = self._graph[index]
+        set_ups = self._set_ups
+        described = Described(*node.data)
+        is_old = was.first is not None and live is not MISSING
         is_constant = described.holds == ValueSource.CONSTANT
         if is_constant and node.first is not None and set_ups.first and set_ups.lacks(node, live):
             if (made := self._tensors.constant(set_ups.first[node.first])) is not MISSING or live is MISSING:
@@ -585,7 +637,8 @@ class GraphWriter:
             base = self._rules.in_place.get(id(getattr(live, "_base", None)), MISSING)
             made = self._tensors.view(node, self._place(node.items[0], base))
             if rebinds and made is not MISSING:
-                live.data, made = made, live
+                live.data = made
+                made = live
             return made
         keeps_shape = False
         if is_old and was.first is not None and was.fresh is not None and was.fresh.data is not None:
@@ -622,7 +675,8 @@ class GraphWriter:
             if is_stale and issubclass(type(each), torch.Tensor) and each.is_cuda:
                 scope.assign(name, None)
         frames.release_overwritten(frame)
-        slots, running = flow.iterators(frames.offset(frame)), flow.instructions[flow.index(frame.f_lasti)].opname
+        slots = flow.iterators(frames.offset(frame))
+        running = flow.instructions[flow.index(frame.f_lasti)].opname
         is_asked = node.kind is Kind.SCOPE and running in ("FOR_ITER", "SEND") and not frames.is_shown(frame)
         if len(slots) != len(node.items):
             return
@@ -637,7 +691,8 @@ class GraphWriter:
         arguments = self._items(node, view, _Nodes())[1]
         state = self._place(node.values[0], view.values[0] if view is not None else MISSING)
         if self._is_outermost and view is not None and type(arguments[0]) is type(view.items[0]) is range:
-            rest, stop = arguments[0], view.items[0].stop
+            rest = arguments[0]
+            stop = view.items[0].stop
             if not range(rest.start - rest.step, stop, rest.step):
                 raise TooShort(f"its loop was at {rest.start - rest.step}, but its range now stops at {stop}")
             arguments[0] = range(rest.start, stop, rest.step)
@@ -660,7 +715,8 @@ class GraphWriter:
         is_alike = _view(live, node, looks=False) is not None
         is_usable = is_alike and (node.data or not views.yield_of(live))
         for generator in (live, None) if is_usable else (None,):
-            made = self._placed[index] = generator or _new_generator(node.label, self._libraries)
+            made = generator or _new_generator(node.label, self._libraries)
+            self._placed[index] = made
             if made is not MISSING and self._run_to_yield(node, made, was):
                 return made
         del self._placed[index]
@@ -668,7 +724,8 @@ class GraphWriter:
 
     def _run_to_yield(self, node: GraphNode, generator: Any, was: _Nodes) -> bool:
         for _ in range(MAX_YIELDS):
-            at, frame = views.yield_of(generator), generator.gi_frame
+            at = views.yield_of(generator)
+            frame = generator.gi_frame
             if at == views.ENDED:
                 return False
             self._fill_scope(node, Scope(frame), was, with_loops=at == node.data)
@@ -688,8 +745,14 @@ class GraphWriter:
 
 def _new_generator(label: str, libraries: Collection[str]) -> object:
     """Return a generator of this function that has not begun. Its arguments are written like its other variables."""
-    function = names.find(label) if label.startswith("torch.") else names.find_callable(label, libraries)
-    function = inspect.unwrap(function) if type(function) is types.FunctionType else None
+    if label.startswith("torch."):
+        function = names.find(label)
+    else:
+        function = names.find_callable(label, libraries)
+    if type(function) is types.FunctionType:
+        function = inspect.unwrap(function)
+    else:
+        function = None
     if function is None or not inspect.isgeneratorfunction(function):
         return MISSING
     code = function.__code__
@@ -704,7 +767,9 @@ def _view(live: object, node: GraphNode, *, looks: bool = True) -> GraphNode | N
     if not looks and node.label == names.label_of(type(live)) and node.data != views.NAMED:
         return node
     view = views.look(live)
-    return view if view.label == node.label and (view.data == views.NAMED) is (node.data == views.NAMED) else None
+    if view.label == node.label and (view.data == views.NAMED) is (node.data == views.NAMED):
+        return view
+    return None
 
 
 def _is_same(a: object, b: object) -> bool:

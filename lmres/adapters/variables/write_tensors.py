@@ -31,7 +31,9 @@ class TensorWriter:
     ) -> None:
         self.shards: dict[str, torch.Tensor] = {}
         """The sharded tensors that must get the values of these names. Only ``capture.restore`` can join shards."""
-        self._stored, self._strides, self._on_backward = stored, strides or {}, on_backward
+        self._stored = stored
+        self._strides = strides or {}
+        self._on_backward = on_backward
         self._written: dict[int, tuple[torch.Tensor, int]] = {}
         self._parameters: list[torch.Tensor] = []
 
@@ -56,7 +58,10 @@ class TensorWriter:
             return MISSING
         if first.kind is Kind.ARRAY:
             return sys.modules["numpy"].frombuffer(described.raw, dtype=described.dtype).reshape(described.shape).copy()
-        raw = torch.frombuffer(bytearray(described.raw), dtype=torch.uint8) if described.raw else torch.empty(0)
+        if described.raw:
+            raw = torch.frombuffer(bytearray(described.raw), dtype=torch.uint8)
+        else:
+            raw = torch.empty(0)
         made = raw.view(DTYPES[described.dtype]).reshape(described.shape)
         return _as_described(made.to(_device(described, None)), described)
 
@@ -99,7 +104,9 @@ class TensorWriter:
 
     def _source(self, described: Described) -> torch.Tensor:
         name, row = described.where
-        return self._stored[name] if row is None else self._stored[name][row]
+        if row is None:
+            return self._stored[name]
+        return self._stored[name][row]
 
     def _new(self, described: Described, source: torch.Tensor, live: object) -> torch.Tensor:
         made = torch.empty(source.shape, dtype=source.dtype, device=_device(described, live))
@@ -107,7 +114,9 @@ class TensorWriter:
             order = sorted(range(source.dim()), key=lambda dim: -strides[dim])
             made = torch.empty_permuted(source.shape, order, dtype=source.dtype, device=made.device)
         copy_all([made], [source])
-        return made if list(made.shape) == described.shape else made.expand(described.shape)
+        if list(made.shape) == described.shape:
+            return made
+        return made.expand(described.shape)
 
     def _with_graph(self, made: torch.Tensor, described: Described) -> torch.Tensor:
         if described.grad < 2:
@@ -118,7 +127,8 @@ class TensorWriter:
             return made.clone()  # the program may add to it in place, which a leaf does not allow
 
     def _sharded(self, described: Described, live: object) -> torch.Tensor:
-        name, alike = described.where[0], (self.shards.get(described.where[0]), live, *self._parameters)
+        name = described.where[0]
+        alike = (self.shards.get(described.where[0]), live, *self._parameters)
         like = next((each for each in alike if spec_of(each) is not None and list(each.shape) == described.shape), None)
         if like is None:
             return MISSING
@@ -148,7 +158,9 @@ class TensorWriter:
 def _device(described: Described, live: Any) -> torch.device:
     if described.device != "cuda":
         return torch.device("cpu")
-    return live.device if getattr(live, "is_cuda", False) else torch.device("cuda", torch.cuda.current_device())
+    if getattr(live, "is_cuda", False):
+        return live.device
+    return torch.device("cuda", torch.cuda.current_device())
 
 
 def _as_described(made: torch.Tensor, described: Described) -> torch.Tensor:

@@ -70,11 +70,16 @@ class Collectives:
 
     def _wait(self, op: OpOverload) -> Callable[..., object]:
         """Record an operation with which compiled graphs and distributed tensors wait."""
-        watch, key, device = self._watch, self._key, self._watch.device
+        watch = self._watch
+        key = self._key
+        device = self._watch.device
 
         def wait(keyset: torch._C.DispatchKeySet, *args: object) -> object:
             thread = get_ident()
-            call = partial(device.waiting, op.redispatch) if thread in device.waiters else op.redispatch
+            if thread in device.waiters:
+                call = partial(device.waiting, op.redispatch)
+            else:
+                call = op.redispatch
             if not watch.on or thread != watch.main:
                 return call(keyset.remove(key), *args)
             return watch.within(COLLECTIVE, call, (keyset.remove(key), *args), {})
@@ -82,7 +87,10 @@ class Collectives:
         return wait
 
     def _kernel(self, op: OpOverload, name: str, group_at: int, flag_at: int) -> Callable[..., object]:
-        watch, key, note, codes = self._watch, self._key, self._note, self._watch.codes
+        watch = self._watch
+        key = self._key
+        note = self._note
+        codes = self._watch.codes
         encoded = name.encode()[: layout.OP_BYTES]
         counts = name not in ("send", "recv", "recv_any_source")  # their number legitimately differs between ranks
         tensor_at = 1 if name in ("gather", "gather_into_tensor") else 0  # the first is empty where nothing arrives
@@ -97,7 +105,10 @@ class Collectives:
             waits = blocking or (flag_at < len(args) and args[flag_at] is False)
             if group is None:
                 return op.redispatch(keyset, *args, **kwargs)
-            call = op.redispatch if place < 0 else partial(self._launch, op, place, group, number, waits)
+            if place < 0:
+                call = op.redispatch
+            else:
+                call = partial(self._launch, op, place, group, number, waits)
             if (codes[-1] == BACKWARD and not waits) or get_ident() != watch.main:
                 return call(keyset, *args, **kwargs)
             result = watch.within(COLLECTIVE, call, (keyset, *args), kwargs)
@@ -136,7 +147,8 @@ class Collectives:
         if backward in (-1, self._backward):
             return
         self._backward = backward
-        timeline, queue = self._watch.device, torch.autograd.Variable._execution_engine.queue_callback
+        timeline = self._watch.device
+        queue = torch.autograd.Variable._execution_engine.queue_callback
         queue(lambda: queue(partial(timeline.close, timeline.open(WAIT, sure=False))))
 
     def _note(
@@ -186,7 +198,12 @@ def _text(dtype: torch.dtype, shape: torch.Size | None) -> bytes:
 
 def _describe(tensor: torch.Tensor, typed: bool) -> tuple[bytes, int]:
     """Return the type and shape as text, and the index of the CUDA device, ``_HOST`` or ``_ELSEWHERE``."""
-    place = _HOST if tensor.is_cpu else tensor.device.index if tensor.is_cuda else _ELSEWHERE
+    if tensor.is_cpu:
+        place = _HOST
+    elif tensor.is_cuda:
+        place = tensor.device.index
+    else:
+        place = _ELSEWHERE
     return _text(tensor.dtype, None if typed else tensor.shape), place
 
 
@@ -221,5 +238,7 @@ class Partners:
             both = self._sent & self._received
             if both and step - self._step <= layout.PARTNERS_WITHIN_STEPS:
                 layout.PARTNERS.pack_into(self._page, layout.PARTNERS_AT, step, min(both), max(both))
-            self._step, self._sent, self._received = step, set(), set()
+            self._step = step
+            self._sent = set()
+            self._received = set()
         (self._sent if sends else self._received).add(distance)

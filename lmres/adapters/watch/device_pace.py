@@ -23,7 +23,8 @@ from lmres.scout.hangs.report import PHASES, WORK_PHASES
 
 _WORK = tuple(WORK_PHASES.index(phase) if phase in WORK_PHASES else WAITING for phase in PHASES)
 _LEARNING = (WORK_PHASES.index("backward"), WORK_PHASES.index("optimizer"))
-_BEFORE_WAIT, _AFTER_WAIT = "before a wait", "after a wait"
+_BEFORE_WAIT = "before a wait"
+_AFTER_WAIT = "after a wait"
 
 
 class _Change(NamedTuple):
@@ -58,7 +59,8 @@ class DevicePacer:
         timeline.open(MARK, tag=_Change(_WORK[code], waited_ns, step, timeline.dropped))
 
     def _mark_stream_waits(self) -> None:
-        original, timeline = torch.cuda.Stream.wait_event, self._timeline
+        original = torch.cuda.Stream.wait_event
+        timeline = self._timeline
 
         def wait_event(stream: torch.cuda.Stream, *args: object, **kwargs: object) -> object:
             is_measured = not is_compiling() and timeline.on and stream == self._stream
@@ -85,7 +87,8 @@ class DevicePacer:
                 times.waited(span.returned_ns, span.end_ns)
 
     def _changed(self, span: DeviceSpan, change: _Change) -> None:
-        times, began = self._times, self._began
+        times = self._times
+        began = self._began
         is_measured = span.stream == self._stream
         if not is_measured and began is not None and change.phase not in _LEARNING:
             return
@@ -97,7 +100,9 @@ class DevicePacer:
             times.next_step(change.step - began.step)
         else:
             return
-        self._stream, self._began, total = span.stream, change, times.total
+        self._stream = span.stream
+        self._began = change
+        total = times.total
         phases = (*total.stream, *total.host, *total.held)
         PACE.pack_into(self._page, PACE_AT, total.steps + 1, total.waiting, total.kernels, *phases)
 

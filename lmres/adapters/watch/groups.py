@@ -22,7 +22,10 @@ class WatchedGroup:
         self.row = -1
         self.started = -1
         """Operations that the device has started; -1 if the group has none on a device."""
-        self.written = self.entered = self.left = self.used = 0
+        self.written = 0
+        self.entered = 0
+        self.left = 0
+        self.used = 0
 
 
 def short_name(name: str) -> bytes:
@@ -38,7 +41,8 @@ def ranks_text(ranks: list[int]) -> str:
     parts = []
     at = 0
     while at < len(ranks):
-        first, end = ranks[at], at + 1
+        first = ranks[at]
+        end = at + 1
         step = ranks[end] - first if end < len(ranks) else 0
         while step > 0 and end < len(ranks) and ranks[end] - ranks[end - 1] == step:
             end += 1

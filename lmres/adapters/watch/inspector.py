@@ -83,7 +83,10 @@ def _create_file() -> int:
     memory = linux.memfd_create(STACKS_FILE)
     try:
         limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-        highest = _HIGHEST_DESCRIPTOR if limit == resource.RLIM_INFINITY else min(limit, _HIGHEST_DESCRIPTOR)
+        if limit == resource.RLIM_INFINITY:
+            highest = _HIGHEST_DESCRIPTOR
+        else:
+            highest = min(limit, _HIGHEST_DESCRIPTOR)
         descriptor = fcntl.fcntl(memory, fcntl.F_DUPFD_CLOEXEC, max(3, highest - _DESCRIPTORS_ABOVE))
     finally:
         os.close(memory)

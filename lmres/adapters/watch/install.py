@@ -73,7 +73,9 @@ def _wrap_phases(watch: WorkerWatch) -> None:
 
     def phase(code: int, *inside: int) -> Callable[[Callable[..., object]], Callable[..., object]]:
         """Make each call a phase, except within that phase and those ``inside``."""
-        codes, main, inside = watch.codes, watch.main, (code, *inside)
+        codes = watch.codes
+        main = watch.main
+        inside = (code, *inside)
 
         def wrap(original: Callable[..., object]) -> Callable[..., object]:
             def call(*args: object, **kwargs: object) -> object:
@@ -146,7 +148,8 @@ def _opening(
 
 
 def _wait(watch: WorkerWatch, original: Callable[..., object]) -> Callable[..., object]:
-    main, device = watch.main, watch.device
+    main = watch.main
+    device = watch.device
     on_device = partial(device.waiting, original)
 
     def wait(self: object, *args: object, **kwargs: object) -> object:

@@ -173,7 +173,8 @@ class WorkerWatch:
             elif backward_ns and self._last_entry[0] > backward_ns:
                 entered_ns, counted_ns = self._last_entry
                 self._spend(COLLECTIVE, max(0, now - entered_ns - (self._times[COLLECTIVE] - counted_ns)))
-            waited_ns, self._since = now - self._since, now
+            waited_ns = now - self._since
+            self._since = now
             del self.codes[depth:], self._timed[depth:]
             EVENT_PHASE.pack_into(self._page, EVENT_AT, next(self._events), now, self.codes[-1], now)
             if self.device.on and not self._timed[-1] and (timed != COLLECTIVE or waited_ns >= _BLOCKED_NS):
@@ -189,7 +190,8 @@ class WorkerWatch:
     @contextlib.contextmanager
     def accessing_files(self, *, saves: bool) -> Iterator[None]:
         """Record a phase of the main thread. A save is counted in any thread."""
-        depth, counts = len(self.codes), saves and self.on
+        depth = len(self.codes)
+        counts = saves and self.on
         is_phase = self.on and self.codes[-1] != CHECKPOINT_IO and threading.get_ident() == self.main
         if counts:
             self._count_saves(1)

@@ -23,7 +23,8 @@ from lmres.scout.hangs.report import WORK_PHASES
 
 WAITING = len(WORK_PHASES)
 """In place of a phase: the host waits for other ranks or for files."""
-RECENT_STEPS, MOST_STEPS = 20, 256
+RECENT_STEPS = 20
+MOST_STEPS = 256
 RECENT_NS = 2_000_000_000
 _LOADER = WORK_PHASES.index("loader")
 _ALIKE = 0.15
@@ -81,12 +82,16 @@ class StreamTimes:
             return
         (began_ns, since_ns), step, offset = self._last, self._step, self._offset_at(device_ns)
         device_ns = max(device_ns, since_ns)
-        reached_ns, ended_ns = since_ns + offset, max(began_ns, queued_ns - waited_ns)
+        reached_ns = since_ns + offset
+        ended_ns = max(began_ns, queued_ns - waited_ns)
         idle = min(device_ns - since_ns, max(0, queued_ns - max(reached_ns, ended_ns)))
         step.waiting += idle
         step.stream[self.phase] += device_ns - since_ns - idle
         step.kernels += max(0, device_ns + offset - max(reached_ns, queued_ns))
-        held = reached_ns - began_ns if began_ns < reached_ns <= ended_ns and self.phase != _LOADER else 0
+        if began_ns < reached_ns <= ended_ns and self.phase != _LOADER:
+            held = reached_ns - began_ns
+        else:
+            held = 0
         step.host[self.phase] += ended_ns - began_ns - held
         step.held[self.phase] += held
         self._last = (max(began_ns, returned_ns), device_ns)
@@ -103,7 +108,8 @@ class StreamTimes:
         step, total, self._step = self._step, self.total, PhaseTimes()
         if step is None or self._last is None or completed <= 0:
             return
-        now, recent = self._last[1], self._recent
+        now = self._last[1]
+        recent = self._recent
         recent.append((now, step.host))
         while len(recent) > RECENT_STEPS and now - recent[0][0] > RECENT_NS:
             recent.popleft()

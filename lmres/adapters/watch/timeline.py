@@ -56,13 +56,19 @@ class DeviceSpan:
     """
 
     def __init__(self, kind: int, device: int, group: WatchedGroup | None, number: int, tag: object) -> None:
-        self.kind, self.device, self.group, self.number, self.tag = kind, device, group, number, tag
+        self.kind = kind
+        self.device = device
+        self.group = group
+        self.number = number
+        self.tag = tag
         self.stream: torch.cuda.Stream | None = None
         self.begin: torch.cuda.Event | None = None
         self.end: torch.cuda.Event | None = None
-        self.is_listed = self.is_void = False
+        self.is_listed = False
+        self.is_void = False
         self.queued_ns = self.returned_ns = self.pending_ns = time.monotonic_ns()
-        self.begin_ns = self.end_ns = 0
+        self.begin_ns = 0
+        self.end_ns = 0
 
 
 class DeviceTimeline:
@@ -86,7 +92,8 @@ class DeviceTimeline:
         self._polling = threading.Lock()
         self._thread: threading.Thread | None = None
         self._over = threading.Event()
-        self._in_graph = self._graph_waits = False
+        self._in_graph = False
+        self._graph_waits = False
 
     # -- the program's threads ----------------------------------------------------------------------------------------
 
@@ -181,7 +188,8 @@ class DeviceTimeline:
             self._polling.release()
 
     def _graph_ends(self) -> None:
-        self._in_graph = self._graph_waits = False
+        self._in_graph = False
+        self._graph_waits = False
 
     def _list(self, span: DeviceSpan | None) -> None:
         """Count a span on the page, and hand it to the poller."""
@@ -227,7 +235,8 @@ class DeviceTimeline:
     def poll(self) -> None:
         """Pass the events that have completed, and write the result to the page."""
         with self._polling:
-            passed, now = self._reader.passed, time.monotonic_ns()
+            passed = self._reader.passed
+            now = time.monotonic_ns()
             for _ in range(len(self._spans)):
                 if not self.on or self._in_graph:
                     return
@@ -240,7 +249,8 @@ class _SpanReader:
     """How far the device has come. Only the poller uses it. It puts the events that it has passed into ``free``."""
 
     def __init__(self, page: PageMemory, on_started: Callable[[WatchedGroup, int], None]) -> None:
-        self._page, self._on_started = page, on_started
+        self._page = page
+        self._on_started = on_started
         self.listeners: list[Callable[[DeviceSpan], None]] = []
         self.free: defaultdict[int, list[torch.cuda.Event]] = defaultdict(list)
         self.passed = 0
@@ -270,12 +280,14 @@ class _SpanReader:
             return True
         if span.device != self._current:
             torch.cuda.set_device(span.device)  # otherwise the poller's first call would create a context on device 0
-            self._current, self._clock = span.device, (None, self._clock[1])
+            self._current = span.device
+            self._clock = (None, self._clock[1])
             # Else this thread's queries would break a CUDA graph that is not recorded through ``torch.cuda.CUDAGraph``.
             with contextlib.suppress(OSError, AttributeError):  # not NVIDIA's driver
                 driver = ctypes.CDLL("libcuda.so.1", mode=os.RTLD_NOLOAD)
                 driver.cuThreadExchangeStreamCaptureMode(ctypes.byref(ctypes.c_int(_THREAD_LOCAL)))
-        asked_ns, end = time.monotonic_ns(), span.end
+        asked_ns = time.monotonic_ns()
+        end = span.end
         has_ended = end is not None and end.query()
         if end is not None and not has_ended:
             span.pending_ns = asked_ns

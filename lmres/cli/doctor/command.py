@@ -41,7 +41,8 @@ def render(findings: Mapping[str, CheckResult]) -> str:
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    add, hosts = parser.add_argument, between(int, 1, MAX_SLOT)
+    add = parser.add_argument
+    hosts = between(int, 1, MAX_SLOT)
     add_run_options(parser)
     # argparse checks and converts a default that is text like an argument.
     add(
@@ -95,7 +96,10 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     if arguments.sharded_over and arguments.total_state_gib is None:
         raise ConfigError("--sharded-over: found no size of the state; give --total-state-gib too")
     endpoint = arguments.rdzv_endpoint or os.environ.get("PET_RDZV_ENDPOINT")
-    run = select_run(arguments) if endpoint and given_run_id(arguments, os.environ) else None
+    if endpoint and given_run_id(arguments, os.environ):
+        run = select_run(arguments)
+    else:
+        run = None
     store = run
     with suppress(ConfigError):  # the endpoint check reports what is wrong
         store = select_run(arguments)
@@ -103,7 +107,10 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
             endpoint = endpoint_of_file(store.endpoint)
     policy = None
     with suppress(ConfigError):  # the policy check reports what is wrong
-        policy = load_policy(arguments.policy) if arguments.policy is not None else None
+        if arguments.policy is not None:
+            policy = load_policy(arguments.policy)
+        else:
+            policy = None
     findings = run_checks(
         {
             "torch": launch.check_torch,

@@ -26,7 +26,10 @@ _SELECT_IDLE = "select idle GPUs with CUDA_VISIBLE_DEVICES"
 
 def check_gpus(machine: Machine) -> CheckResult:
     """Check that there are GPUs, and that the trial would not take the last memory from another job."""
-    selection = "" if machine.visible_devices is None else f" (CUDA_VISIBLE_DEVICES={machine.visible_devices})"
+    if machine.visible_devices is None:
+        selection = ""
+    else:
+        selection = f" (CUDA_VISIBLE_DEVICES={machine.visible_devices})"
     if not machine.gpus:
         advice = "run this on a host with a GPU and a CUDA build of torch; lmres doctor without --gpu needs neither"
         return CheckResult("fail", f"no GPU is available{selection}, so nothing was tried: {machine.error}", advice)

@@ -73,7 +73,10 @@ def check_host_name(*, is_needed: bool = True) -> CheckResult:
         return CheckResult("skip", "no other host can reach this endpoint")
     name = socket.gethostname()
     routed = network.route_address(socket.AF_INET) or network.route_address(socket.AF_INET6)
-    advice = f"give --local-addr, here {routed}" if routed else "give --local-addr with an address of this host"
+    if routed:
+        advice = f"give --local-addr, here {routed}"
+    else:
+        advice = "give --local-addr with an address of this host"
     try:
         addresses = network.system_lookup(name)
     except (OSError, UnicodeError) as error:

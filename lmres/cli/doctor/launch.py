@@ -155,7 +155,8 @@ def check_frameworks() -> CheckResult:
     except ImportError as error:
         return CheckResult("fail", f"the adapters can not be imported: {error}", "see the check of torch")
     tested = {package: each.versions for each in FRAMEWORKS for package in each.packages.values()}
-    lines, is_tested = [], True
+    lines = []
+    is_tested = True
     for package, (oldest, newest) in sorted(tested.items()):
         try:
             version = metadata.version(package)

@@ -34,7 +34,8 @@ def check_memory(policy: Policy | None = None, state_gib: float | None = None, s
         found = f"{found}, limited to {gib(group.limit)} by the control group"
     if Checkpointing.of(policy).enabled:
         room = MemoryRoom(available=free, held=0, fraction=policy.checkpoint.memory_limit_fraction)
-        takes, advice = _what_fits(policy, room.limit), ""
+        takes = _what_fits(policy, room.limit)
+        advice = ""
         if state_gib is not None:
             takes, advice = _what_it_takes(policy, room, round(state_gib * 2**30 / shards), shards)
         found = f"{found}\na vault may use {gib(room.limit)}, less once the workers run\n{takes}"
@@ -47,7 +48,8 @@ def check_memory(policy: Policy | None = None, state_gib: float | None = None, s
 
 def _factors(policy: Policy, shards: int) -> list[int]:
     """Return the factor up to each of ``_USES``."""
-    replicas, files = policy.checkpoint.replicas, policy.checkpoint.durable.directory is not None
+    replicas = policy.checkpoint.replicas
+    files = policy.checkpoint.durable.directory is not None
     replay = policy.keeps_older_snapshots
     return [
         memory_factor(shards=shards, replicas=1, replay=False, files=False),
@@ -61,14 +63,18 @@ def _what_fits(policy: Policy, limit: int) -> str:
     lines = []
     for layout, shards in (("each host has the whole model (DDP)", 1), ("sharded (FSDP)", policy.checkpoint.replicas)):
         _, least, _, most = _factors(policy, shards)
-        less = f"; up to {gib(limit // least)} it is still protected, with {least} x" if least < most else ""
+        if least < most:
+            less = f"; up to {gib(limit // least)} it is still protected, with {least} x"
+        else:
+            less = ""
         lines.append(f"{layout}: it takes {most} x a host's state of up to {gib(limit // most)}{less}")
     return "\n".join([*lines, "for your model, give --total-state-gib and --sharded-over"])
 
 
 def _what_it_takes(policy: Policy, room: MemoryRoom, state: int, shards: int) -> tuple[str, str]:
     """Return the memory for a host's ``state``, item by item, and the advice for the first item that does not fit."""
-    factors, advice = _factors(policy, shards), ""
+    factors = _factors(policy, shards)
+    advice = ""
     lines = [f"it takes up to {gib(factors[-1] * state)}: {factors[-1]} x the {gib(state)} of state on one host"]
     for (before, factor), (use, instead) in zip(pairwise([0, *factors]), _USES, strict=True):
         if factor > before:

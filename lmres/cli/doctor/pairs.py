@@ -72,10 +72,15 @@ def _meet(host: str, port: int) -> tuple[Store, bool, str]:
     """Return the store, whether this process provides it, and the address of this host."""
     from torch.distributed import DistError, TCPStore
 
-    addresses, limit = resolve(host, timeout_s=MEET_S), timedelta(seconds=MEET_S)
-    store, is_server = None, is_local_endpoint(addresses, override=None)
+    addresses = resolve(host, timeout_s=MEET_S)
+    limit = timedelta(seconds=MEET_S)
+    store = None
+    is_server = is_local_endpoint(addresses, override=None)
     try:
-        store = TCPStore(host, port, is_master=True, wait_for_workers=False, timeout=limit) if is_server else None
+        if is_server:
+            store = TCPStore(host, port, is_master=True, wait_for_workers=False, timeout=limit)
+        else:
+            store = None
     except DistError:  # another doctor of this host has the port
         is_server = False
     store = store or TCPStore(host, port, is_master=False, timeout=limit)
@@ -91,7 +96,8 @@ def _take_part(store: Store, index: int, count: int, address: str) -> _HostResul
     near = dict.fromkeys((index + step) % count for step in (0, 1, -1))
     # Only the neighbours need names.
     ring = tuple(store.get(f"name/{n}").decode() if n in near else str(n) for n in range(count))
-    me, host = ring[index], CheckedHost(folder=Path(gettempdir()), address=lambda: address)
+    me = ring[index]
+    host = CheckedHost(folder=Path(gettempdir()), address=lambda: address)
     check = RingCheck(PairCheck(node_id="", by=me, token=""), ring, host, gpus=ALL_GPUS, shares_gpus=True)
     try:
         while True:
@@ -107,7 +113,8 @@ def _take_part(store: Store, index: int, count: int, address: str) -> _HostResul
 
 
 def _summary(by_host: list[_HostResult]) -> CheckResult:
-    count, results = len(by_host), [each for host in by_host for each in host.record.results.values()]
+    count = len(by_host)
+    results = [each for host in by_host for each in host.record.results.values()]
     reasons = {v.name: v.fault or (v.record.unchecked and f"no matrix product: {v.record.unchecked}") for v in by_host}
     if faults := [plain_text(f"{name}: {reason}") for name, reason in reasons.items() if reason]:
         return CheckResult("fail", "\n".join([f"{len(faults)} of {count} hosts are at fault", *faults[:32]]), _ADVICE)
@@ -119,6 +126,7 @@ def _summary(by_host: list[_HostResult]) -> CheckResult:
         return CheckResult("fail", found, advice)
     found = f"{counted(count, 'host has', 'hosts have')} passed"
     if results:
-        speeds, backend = [each.bytes_per_s / 1e6 for each in results], "NCCL" if results[0].devices else "gloo"
+        speeds = [each.bytes_per_s / 1e6 for each in results]
+        backend = "NCCL" if results[0].devices else "gloo"
         found += f"; all-reduces in pairs ran at {min(speeds):.0f} to {max(speeds):.0f} MB/s with {backend}"
     return CheckResult("ok", found)

@@ -124,7 +124,8 @@ def check_clocks(ahead_s: Mapping[str, float]) -> CheckResult:
     if not ahead_s:
         return CheckResult("skip", "no node has sent a heartbeat with its time")
     all_clocks = {HERE: 0.0, **ahead_s}
-    first, last = min(all_clocks, key=all_clocks.__getitem__), max(all_clocks, key=all_clocks.__getitem__)
+    first = min(all_clocks, key=all_clocks.__getitem__)
+    last = max(all_clocks, key=all_clocks.__getitem__)
     apart_s = all_clocks[last] - all_clocks[first]
     if apart_s > MAX_CLOCK_DIFFERENCE_S:
         found = f"the clock of {clean(last)} is {apart_s:.1f} s ahead of that of {clean(first)}"

@@ -104,7 +104,9 @@ def _result(check: str, node: Node, judge: Judge, end_s: float, limit_s: float) 
 
 def _judge_probe(node: Node) -> CheckResult | None:
     said = next((line for line in node.log_lines() if line.startswith(probes.RESULT)), None)
-    return None if said is None else msgspec.json.decode(said.removeprefix(probes.RESULT), type=CheckResult)
+    if said is None:
+        return None
+    return msgspec.json.decode(said.removeprefix(probes.RESULT), type=CheckResult)
 
 
 def _judge_agent(mode: str, node: Node) -> CheckResult | str | None:
@@ -164,7 +166,8 @@ def _become(argv: list[str], env: dict[str, str], output: int) -> NoReturn:
         os.dup2(output, 2)
         os.environ.clear()
         os.environ.update(env)
-        sys.argv, tempfile.tempdir = argv, None
+        sys.argv = argv
+        tempfile.tempdir = None
         sys.modules.pop(argv[0], None)
         runpy.run_module(argv[0], run_name="__main__", alter_sys=True)
         code = 0

@@ -222,7 +222,10 @@ class Vault:
         except OSError as error:
             if isinstance(error, ConnectionError):
                 self._thread.join(1.0)  # it sees the same error and marks the vault as gone
-            why = "is gone" if isinstance(error, ConnectionError) else "does not read its messages"
+            if isinstance(error, ConnectionError):
+                why = "is gone"
+            else:
+                why = "does not read its messages"
             raise VaultError(f"the vault (process {self.pid}) {why}: {error.strerror or error}") from error
         with self._changed:
             self._changed.wait_for(lambda: number in self._answers or self._gone, timeout_s)

@@ -23,7 +23,8 @@ if TYPE_CHECKING:
     from lmres.gemini.reading import StepSource
 
 _AHEAD_BYTES = 32 << 20
-_LEFT_S, _POLL_S = 30.0, 0.05
+_LEFT_S = 30.0
+_POLL_S = 0.05
 _NO_MEMORY = memoryview(bytearray())
 
 
@@ -69,15 +70,18 @@ class Restored:
 
     @staticmethod
     def of(found: messages.SnapshotFound, fds: list[int]) -> Restored:
-        shared, own = _map_readonly(fds[0], found.shared_length), _map_readonly(fds[1], found.own_length)
-        size, (step, origin) = len(shared) + len(own), found.key
+        shared = _map_readonly(fds[0], found.shared_length)
+        own = _map_readonly(fds[1], found.own_length)
+        size = len(shared) + len(own)
+        (step, origin) = found.key
         return Restored(
             step=step, origin=origin, source=found.source, shared=shared, own=own, bytes=size, fetch_ms=found.fetch_ms
         )
 
     @staticmethod
     def of_own(found: messages.OwnPartFound, fd: int) -> Restored:
-        own, (step, origin) = _map_readonly(fd, found.own_length), found.key
+        own = _map_readonly(fd, found.own_length)
+        (step, origin) = found.key
         return Restored(step=step, origin=origin, source="", shared=_NO_MEMORY, own=own, bytes=found.bytes, fetch_ms=0)
 
 
@@ -97,7 +101,8 @@ class MappedBuffers:
         parts = {place: part for place, part in self._parts.items() if place[0] != message.buffer}
         lengths = {"shared": message.shared_bytes, "own": message.own_bytes}
         for name, fd in zip([name for name in lengths if lengths[name]], fds, strict=True):
-            part, file = self._parts.get((message.buffer, name)), _file_of(fd)
+            part = self._parts.get((message.buffer, name))
+            file = _file_of(fd)
             if part is None or part[1] != file:
                 part = map_writable(fd, lengths[name]), file
             parts[message.buffer, name] = part

@@ -113,7 +113,8 @@ class VaultSource(AbstractContextManager["VaultSource"]):
 
     def read(self, rank: int, part: str, offset: int, into: memoryview) -> None:
         """Fill ``into`` with the bytes from ``offset`` on of the named part of this rank's snapshot."""
-        wanted, into = self.copy(rank).part(part), into.cast("B") if into.nbytes else into
+        wanted = self.copy(rank).part(part)
+        into = into.cast("B") if into.nbytes else into
         what = f"the {part} part of rank {rank}"
         if offset < 0 or offset + into.nbytes > wanted.length:
             raise StateError(f"{what} has {wanted.length} bytes, but {into.nbytes} from {offset} on are wanted")
@@ -132,7 +133,9 @@ class VaultSource(AbstractContextManager["VaultSource"]):
 
     def file_of(self, rank: int, part: str) -> str:
         is_in_memory = self._holder_of(self.copy(rank).part(part)) is not None
-        return "" if is_in_memory or self.fallback is None else self.fallback.file_of(rank, part)
+        if is_in_memory or self.fallback is None:
+            return ""
+        return self.fallback.file_of(rank, part)
 
     def close(self) -> None:
         """Close the connections. A later read opens new ones."""
@@ -194,7 +197,8 @@ class VaultSource(AbstractContextManager["VaultSource"]):
         return True
 
     def _fall_back(self, what: str, use: Callable[[StepSource], _Found]) -> _Found:
-        problems, is_final = list(self._failed.values())[:_MAX_SHOWN], not self._failed
+        problems = list(self._failed.values())[:_MAX_SHOWN]
+        is_final = not self._failed
         if self.fallback is not None:
             try:
                 return use(self.fallback)

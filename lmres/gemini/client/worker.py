@@ -176,7 +176,8 @@ class WorkerVault:
         """
         self._buffers.is_written = False
         self._check()
-        grant, wanted = self._buffers.grant, self._requests.sizes
+        grant = self._buffers.grant
+        wanted = self._requests.sizes
         if grant is None or wanted is None or (step is not None and step < self.agreed.not_before):
             return None
         if (grant.stores_shared and len(grant.shared) < wanted.shared_bytes) or len(grant.own) < wanted.own_bytes:
@@ -220,7 +221,8 @@ class WorkerVault:
         self._check()
         forced = self._forced
         if forced is None or forced.step != step:
-            forced = self._forced = _Forced(step)
+            forced = _Forced(step)
+            self._forced = forced
             self._send(messages.Force(step))
         if forced.phase is _Phase.ACCEPTED and capture():
             forced.phase = _Phase.SEALED
@@ -406,11 +408,13 @@ class WorkerVault:
             case messages.OwnPartFound():
                 self._restore.own = Restored.of_own(message, fds[0])
             case messages.SnapshotNotFound():
-                self._requests.restore, self._restore.answer = None, message
+                self._requests.restore = None
+                self._restore.answer = message
             case messages.SnapshotFound():
                 self._restore.snapshot = restored = Restored.of(message, fds)
                 self.round_s = max(self.round_s, round_limit_s(restored.bytes))
-                self._requests.restore, self._restore.answer = None, message
+                self._requests.restore = None
+                self._restore.answer = message
             case _:
                 raise RecordError(f"the vault sent {message!r:.100} to a worker")
         with self._changed:
@@ -426,7 +430,8 @@ class WorkerVault:
             self._end("the new vault could not take over the step hashes of this rank")
             return
         with self._changed:
-            self._disconnected, self._forced = "", None
+            self._disconnected = ""
+            self._forced = None
         for request in (self._requests.sizes, self._requests.pace, self._requests.restore):
             if request is not None:
                 self.report(request)
@@ -479,7 +484,10 @@ class _VaultConnection:
         data = pack(message, len(fds))
         flags = socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL
         try:
-            sent = socket.send_fds(self._sock, [data], list(fds), flags) if fds else self._sock.send(data, flags)
+            if fds:
+                sent = socket.send_fds(self._sock, [data], list(fds), flags)
+            else:
+                sent = self._sock.send(data, flags)
         except BlockingIOError:
             sent = 0
         except OSError as error:

@@ -80,7 +80,10 @@ def skipped(found: Iterable[Damage], restored: int) -> list[str]:
             steps.setdefault(damage.step, []).append(damage)
     lines = []
     for step, files in list(steps.items())[:_MAX_LINES]:
-        how = f" instead of step {step}" if step > restored else ", which does not need it"
+        if step > restored:
+            how = f" instead of step {step}"
+        else:
+            how = ", which does not need it"
         lines.append(explain(files, f"Step {restored} is used{how}" if restored else "No saved step is used"))
     if len(steps) > _MAX_LINES:
         lines[-1] += ". 'lmres checkpoints verify' names the files of more such steps"

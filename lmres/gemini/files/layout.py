@@ -141,7 +141,9 @@ def data_file(folder: Place, copy: Copy) -> Place:
 
 def data_parts(copy: Copy) -> tuple[str, ...]:
     """Return the parts in the file beside the manifest, in their order."""
-    return ("own", "shared") if "shared" in copy.has else ("own",)
+    if "shared" in copy.has:
+        return ("own", "shared")
+    return ("own",)
 
 
 def data_bytes(copy: Copy) -> int:
@@ -152,7 +154,9 @@ def key_of(folder: Place) -> Key | None:
     """Return the key whose folder has exactly this name, or None."""
     found = _STEP.fullmatch(folder.name)
     key = Key(int(found[1]), int(found[2])) if found else None
-    return key if key is not None and step_folder(folder.parent, key) == folder else None
+    if key is not None and step_folder(folder.parent, key) == folder:
+        return key
+    return None
 
 
 class _Part(msgspec.Struct):
@@ -299,7 +303,8 @@ class _Reader:
         self.storage.ahead(self._check_manifest, (path for path in entries if _is_manifest(path.name)))
 
     def _check_manifest(self, path: Place) -> None:
-        key, name = key_of(path.parent), _RANK.fullmatch(path.name)
+        key = key_of(path.parent)
+        name = _RANK.fullmatch(path.name)
         if key is not None and name is not None:
             _check_data(self.storage, path.parent, self._manifest(path.parent, key, int(name[1]))[0])
 
@@ -390,7 +395,10 @@ def scan(directory: str | Place, run_id: str, ranks: Collection[int] | None = No
     """
     reader, run = _reader(directory, run_id)
     copies: list[Copy] = []
-    steps = reader.steps(run) if only is None else {only: step_folder(run, only)}
+    if only is None:
+        steps = reader.steps(run)
+    else:
+        steps = {only: step_folder(run, only)}
     if ranks is None:
         reader.storage.ahead(reader.storage.list, steps.values())
         listed = {key: reader.entries(folder) for key, folder in steps.items()}
@@ -450,7 +458,8 @@ def read_part(
     wanted = copy.part(part)
     if len(into) < wanted.length:
         raise DurableError(f"{wanted.length} bytes do not fit into memory of {len(into)}")
-    state, hashed = xxhash.xxh3_128(), 0
+    state = xxhash.xxh3_128()
+    hashed = 0
 
     def reached(end: int) -> None:
         nonlocal hashed
@@ -534,9 +543,15 @@ def prune_history(
     ``for_room``: the store is full, so only the step from which a new job would continue counts as recent.
     """
     found = scan(directory, run_id)
-    copies = [] if found.unlisted else [copy for copy in found.copies if copy.root == history and not copy.is_aside]
+    if found.unlisted:
+        copies = []
+    else:
+        copies = [copy for copy in found.copies if copy.root == history and not copy.is_aside]
     complete = list(complete_in_files(copies))
-    keep = complete[:1] if for_room else retention.recent(complete, (copy.key for copy in copies))
+    if for_room:
+        keep = complete[:1]
+    else:
+        keep = retention.recent(complete, (copy.key for copy in copies))
     return bool(prune(directory, run_id, keep, history=history, retention=retention).removed)
 
 

@@ -31,7 +31,10 @@ def probe(directory: str | Path) -> Probed:
     """Write, rename, read and remove a small file, as the writer of snapshots does. Folders that it has to create for
     that are removed again. It waits as long as the disk does."""
     folder = Path(directory) / f".probe-{secrets.token_hex(8)}"
-    path, data, renames, doing = folder / "written", secrets.token_bytes(64), True, "create a folder"
+    path = folder / "written"
+    data = secrets.token_bytes(64)
+    renames = True
+    doing = "create a folder"
     made: list[Path] = []
     unwritable: OSError | None = None
     try:

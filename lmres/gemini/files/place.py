@@ -43,5 +43,7 @@ Place = Path | Url
 
 def place_of(directory: str | Place) -> Place:
     if isinstance(directory, str):
-        return Url(directory.rstrip("/")) if is_url(directory) else Path(directory)
+        if is_url(directory):
+            return Url(directory.rstrip("/"))
+        return Path(directory)
     return directory

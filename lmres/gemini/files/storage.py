@@ -133,4 +133,6 @@ def storage_of(place: Place) -> Storage[Place]:
 def probe(directory: str | Place) -> mount.Probed:
     """Write, read and remove a small file, as the writer of snapshots does."""
     place = place_of(directory)
-    return Bucket(place).probe(place) if isinstance(place, Url) else mount.probe(place)
+    if isinstance(place, Url):
+        return Bucket(place).probe(place)
+    return mount.probe(place)

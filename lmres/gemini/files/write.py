@@ -113,8 +113,12 @@ class _Data:
     def __init__(
         self, copy: Copy, fds: Mapping[str, int], cancel: threading.Event, moved: Callable[[int], None]
     ) -> None:
-        self.copy, self.done, self.total = copy, 0, layout.data_bytes(copy)
-        self._fds, self._cancel, self._moved = fds, cancel, moved
+        self.copy = copy
+        self.done = 0
+        self.total = layout.data_bytes(copy)
+        self._fds = fds
+        self._cancel = cancel
+        self._moved = moved
         self._left = [name for name in layout.data_parts(copy) if copy.part(name).length]
         self._start = 0  # in the first part that is left
         self._hasher = xxhash.xxh3_128()
@@ -137,7 +141,9 @@ class _Data:
                         f"{self.copy.key}, rank {self.copy.rank} is not written: its memory has changed ({part.length} "
                         f"bytes should have the digest {part.digest} and have {digest})"
                     )
-                self._hasher, self._start, self._left = xxhash.xxh3_128(), 0, self._left[1:]
+                self._hasher = xxhash.xxh3_128()
+                self._start = 0
+                self._left = self._left[1:]
             self.done += got
             self._moved(self.done)
 
@@ -155,7 +161,9 @@ class _Data:
         got = os.preadv(fd, [into], self._start)
         if not got:
             raise DurableError(f"the memory to write ends {self.copy.part(name).length - self._start} bytes early")
-        return got if self._fds[name] == fd else self._read(name, into)
+        if self._fds[name] == fd:
+            return got
+        return self._read(name, into)
 
 
 def _upload(folder: Url, run_id: str, data: _Data, manifest: bytes) -> Url | None:
@@ -164,7 +172,8 @@ def _upload(folder: Url, run_id: str, data: _Data, manifest: bytes) -> Url | Non
     A complete data file stays after a failure, since another host may be writing the same snapshot. Without a manifest
     it does not count, and it is removed with its step.
     """
-    bucket, copy = Bucket(folder), data.copy
+    bucket = Bucket(folder)
+    copy = data.copy
     path = folder / layout.manifest_name(copy.rank)
     draft = folder / f"{layout.DRAFT}{path.name}.0"
     try:
@@ -188,17 +197,16 @@ class _FolderWriter:
     """Writes one snapshot to a folder, and knows its unfinished files."""
 
     def __init__(self, folder: Path, data: _Data) -> None:
-        self._folder, self._data = folder, data
+        self._folder = folder
+        self._data = data
         self._manifest = folder / layout.manifest_name(data.copy.rank)
         self._file = folder / layout.data_file(folder, data.copy).name
         self._unfinished: list[Path] = []
 
     def write(self, manifest: bytes) -> None:
         """Write both files. The draft of the manifest is first: it shows whether this file system renames."""
-        draft, temporary = (
-            self._hidden(layout.DRAFT, self._manifest.name),
-            self._hidden(_TEMPORARY, self._manifest.name),
-        )
+        draft = self._hidden(layout.DRAFT, self._manifest.name)
+        temporary = self._hidden(_TEMPORARY, self._manifest.name)
         self._create(draft, [memoryview(manifest)])
         if try_rename(draft, temporary):
             self._unfinished = [temporary]
@@ -249,7 +257,8 @@ class _FolderWriter:
         """``syncs_early``: also before the end. In a bucket, that may end the upload."""
         with path.open("xb", buffering=0) as file:
             self._unfinished.append(path)
-            fd, unsynced = file.fileno(), 0
+            fd = file.fileno()
+            unsynced = 0
             device = os.fstat(fd).st_dev
             is_local = syncs_early and Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}").exists()
 

@@ -83,9 +83,13 @@ class MemoryBudget:
 def budget(needs: MemoryNeeds, limit: int) -> MemoryBudget:
     """Return what fits into ``limit`` bytes."""
     shared = {rank.content: rank.shared for rank in sorted(needs.ranks, key=lambda rank: rank.shared)}  # the largest
-    state, copies = sum(shared.values()) + sum(rank.own for rank in needs.ranks), sum(needs.copies)
+    state = sum(shared.values()) + sum(rank.own for rank in needs.ranks)
+    copies = sum(needs.copies)
     separate = max(state, sum(rank.shared + rank.own for rank in needs.ranks))
-    expected = needs.peers * state if needs.expected_copies is None else needs.expected_copies
+    if needs.expected_copies is None:
+        expected = needs.peers * state
+    else:
+        expected = needs.expected_copies
     most = BUFFERS_WITH_ANCHORS if needs.replay else BUFFERS_PER_RANK
 
     def given(buffers: int, hosts: int, lacks: Lack = "", needed: int = 0, *, once: bool = True) -> MemoryBudget:
@@ -128,7 +132,8 @@ def shortage(found: MemoryBudget, room: MemoryRoom) -> str:
     """Return what does not fit, in numbers, and which setting changes that. Empty if everything fits."""
     if not found.lacks:
         return ""
-    state, copies = size_text(found.state_bytes), size_text(found.copies_bytes)
+    state = size_text(found.state_bytes)
+    copies = size_text(found.copies_bytes)
     both = f"this host's state ({state}) and of its copies for other hosts ({copies})"
     what, instead = {
         "state": (f"two buffers of this host's state ({state}, with what ranks share counted once)", "use more hosts"),
@@ -143,5 +148,6 @@ def match_sizes(wanted: Iterable[int], there: Iterable[int]) -> tuple[list[int],
 
     A buffer serves only its own size. A larger one would take memory that the budget has given to something else.
     """
-    needed, present = Counter(wanted), Counter(there)
+    needed = Counter(wanted)
+    present = Counter(there)
     return list((needed - present).elements()), list((present - needed).elements())

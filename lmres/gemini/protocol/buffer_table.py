@@ -55,7 +55,8 @@ class Buffer:
 
     def move(self, state: BufferState, key: Key | None = None) -> None:
         assert (self.state, state) in TRANSITIONS, f"a buffer cannot go from {self.state} to {state}"
-        self.state, self.key = state, key
+        self.state = state
+        self.key = key
 
     def is_free(self, reusable: Callable[[Key], bool]) -> bool:
         """Return whether the buffer may be overwritten. ``reusable``: see ``coordinator.GroupVerdict.reusable``."""

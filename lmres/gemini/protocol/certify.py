@@ -295,7 +295,10 @@ class _StateCheck:
     """Compares the digests of replicas. ``replica_sets``: None until they are learned; empty if none are compared."""
 
     def __init__(self, group: _Group, learned: LearnedChecks, *, base: Key | None, holds_back: bool) -> None:
-        self._group, self._learned, self._base, self._holds_back = group, learned, base, holds_back
+        self._group = group
+        self._learned = learned
+        self._base = base
+        self._holds_back = holds_back
         self.replica_sets: _ReplicaSets | None = None
         self.verified: set[Key] = set()  # the recent keys whose replicas agree
         self.differing: dict[Key, dict[int, str]] = {}
@@ -333,7 +336,8 @@ class _StateCheck:
         if not unequal:
             self._changes_when_equal |= {rank: entry.changes for rank, entry in reported.items()}
             if replicas and key != self._base:
-                self.were_equal, self.has_passed = False, True
+                self.were_equal = False
+                self.has_passed = True
             self._split_by_layout(reported)
             alone = self._group.ranks - frozenset().union(*replicas)
             if replicas and not alone and all(reported[rank].finite for rank in self._group.ranks):
@@ -365,7 +369,10 @@ class _StateCheck:
         same_step = [known for then, known in earlier if then.step == key.step]
         is_again = any(known == digests if needs_same_digests else _is_repeated(known, digests) for known in same_step)
         if (all_differ or is_again) and not self.were_equal:
-            why = "all replicas differ from each other" if all_differ else "replicas differ in the same way as before"
+            if all_differ:
+                why = "all replicas differ from each other"
+            else:
+                why = "replicas differ in the same way as before"
             self._stop_comparing(f"at {key} {why}")
             return True
         if self._awaits_repeat(key, digests):
@@ -446,7 +453,9 @@ class _ReplayCheck:
     def __init__(
         self, group: _Group, learned: LearnedChecks, *, origin: int, base: Key | None, certified: bool
     ) -> None:
-        self._group, self._learned, self._origin = group, learned, origin
+        self._group = group
+        self._learned = learned
+        self._origin = origin
         passed = learned.passed.items() if base is not None and base.origin == learned.origin else ()
         self._passed_before = {part: min(step, base.step) for part, step in passed if base is not None}
         self.passed = dict(self._passed_before)  # steps, by ``parts`` and ``part``
@@ -480,7 +489,8 @@ class _ReplayCheck:
 
         A replay on a state with a flipped bit would look like wrong computing. Generated parameters need no state.
         """
-        everyone, has_all_reported = self._group.ranks, self._group.members <= self._group.by_node.keys()
+        everyone = self._group.ranks
+        has_all_reported = self._group.members <= self._group.by_node.keys()
         complete = [step for step, replays in self.waiting.items() if has_all_reported and everyone <= replays.keys()]
         for step in sorted(self.waiting):
             is_open = step > max(complete, default=-1)
@@ -502,7 +512,9 @@ class _ReplayCheck:
         if not self._has_reported_coverage and able:
             self._has_reported_coverage = True
             self._group.cover("replay", covered)
-        key, well, equal = Key(step, self._origin), True, set[int]()
+        key = Key(step, self._origin)
+        well = True
+        equal = set[int]()
         for ranks in equals:
             unsteady = tuple(rank for rank in ranks if not replays[rank].steady)
             digests = {rank: replays[rank].digest for rank in ranks if replays[rank].steady}
@@ -543,7 +555,8 @@ class _ReplayCheck:
         """Divide ranks by whom they agreed with at first. A rank that has agreed with none goes with the most. So do
         the ranks of one node that agree only with each other: the node may be wrong."""
         groups = _groups({rank: replayed.digest for rank, replayed in replays.items()})
-        first, outvoted = groups[0][0], _outvoted(groups)
+        first = groups[0][0]
+        outvoted = _outvoted(groups)
         part = part_name(replays[first].what)
         circles = self._learned.circles.setdefault(part, {})
         for group in (group for group in groups if len(group) > 1):
@@ -598,7 +611,10 @@ class _ReplayCheck:
         if not all_differ and not again:
             return False
         self._learned.unlike.add(part)
-        when = f"at step {step}, all different" if all_differ else f"at step {step}, on another node too"
+        if all_differ:
+            when = f"at step {step}, all different"
+        else:
+            when = f"at step {step}, on another node too"
         self._report_unlike(part, tuple(again) or tuple(sorted(r for group in groups for r in group)), when)
         return True
 
@@ -641,7 +657,9 @@ class _ReplayCheck:
     @property
     def kept(self) -> tuple[Key, ...]:
         """Return the older keys that must not be overwritten, or whose files must not be removed."""
-        return tuple(sorted(filter(None, {self.anchor, self.candidate}))) if self._group.has_room else ()
+        if not self._group.has_room:
+            return ()
+        return tuple(sorted(filter(None, {self.anchor, self.candidate})))
 
 
 def part_name(what: str) -> str:
@@ -683,4 +701,6 @@ def _groups(values: Mapping[int, str]) -> tuple[tuple[int, ...], ...]:
 
 def _outvoted(groups: tuple[tuple[int, ...], ...]) -> tuple[tuple[int, ...], ...]:
     """Return the groups after the first, if that has more than half of the ranks."""
-    return groups[1:] if 2 * len(groups[0]) > sum(map(len, groups)) else ()
+    if 2 * len(groups[0]) > sum(map(len, groups)):
+        return groups[1:]
+    return ()

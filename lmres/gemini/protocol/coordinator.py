@@ -179,7 +179,8 @@ class _NamedSteps:
         self.misses = 0
         self.successes += 1
         if self.successes >= _SUCCESSES:
-            self.margin, self.successes = self.margin // 2, 0
+            self.margin = self.margin // 2
+            self.successes = 0
         self._back_off(step)
 
     def failed(self, step: int, safe_step: int) -> None:
@@ -244,7 +245,8 @@ class Coordinator:
 
     def hold(self, keys: frozenset[Key], steps: frozenset[int]) -> None:
         """Keep these keys in memory and these steps in files for readers, in place of those held before."""
-        self._held_keys, self._held_steps = keys, steps
+        self._held_keys = keys
+        self._held_steps = steps
 
     @property
     def has_heard_all(self) -> bool:
@@ -253,7 +255,8 @@ class Coordinator:
 
     def verdict(self) -> GroupVerdict:
         """Return the current verdict. Its number rises if it differs from the last one."""
-        safe, certifier = self.safe, self.certifier
+        safe = self.safe
+        certifier = self.certifier
         replayed = certifier.replays.kept if certifier else ()
         replayed, kept_files = ((), replayed) if certifier and certifier.in_files else (replayed, ())
         older = self.calm.kept if self.calm is not None else replayed
@@ -294,14 +297,17 @@ class Coordinator:
     def verdict_for(self, node_id: str) -> GroupVerdict:
         """Return the last verdict, with what concerns only this vault."""
         sharing = self.files.sharing(node_id)
-        return replace(self._last, sharing=sharing) if sharing else self._last
+        if sharing:
+            return replace(self._last, sharing=sharing)
+        return self._last
 
     @property
     def _safe_step(self) -> int:
         return -1 if self.safe is None else self.safe.step
 
     def _take(self, report: VaultReport) -> None:
-        node_id, steps = report.node_id, self._steps
+        node_id = report.node_id
+        steps = self._steps
         if report.safe is not None and (self.safe is None or report.safe > self.safe):
             self._make_safe(report.safe)
         if report.forced_step > steps.accepted:
@@ -319,7 +325,8 @@ class Coordinator:
         member.complete |= known & report.complete
         member.digested = frozenset(filter(self._is_undecided, report.digested | member.digested))
         member.settled_step = max(member.settled_step, settled_step)
-        member.interval, member.replay_interval = report.interval, report.replay_interval
+        member.interval = report.interval
+        member.replay_interval = report.replay_interval
         member.is_short, member.is_calm = report.is_short, report.is_calm
         if report.not_finite is not None:
             member.not_finite = report.not_finite
@@ -333,7 +340,8 @@ class Coordinator:
         self._steps.accepted = step
         if self._safe_step >= step:
             return
-        self._steps.not_before, self._steps.newest = min(self._steps.not_before, step), step
+        self._steps.not_before = min(self._steps.not_before, step)
+        self._steps.newest = step
         self._aborted = {key for key in self._aborted if key.step != step}
         self._aborted_up_to = min(self._aborted_up_to, step - 1)
         for member in self._heard.values():
@@ -348,9 +356,11 @@ class Coordinator:
         self._find_safe(set.intersection(*(member.complete for member in members)))
         self._judge_unstored(members)
         if self.calm is not None and self.safe is not None:
-            is_short, is_calm = any(each.is_short for each in members), all(each.is_calm for each in members)
+            is_short = any(each.is_short for each in members)
+            is_calm = all(each.is_calm for each in members)
             self.calm.advance(self.safe, is_short=is_short, is_calm=is_calm)
-        files, certifier = self.files, self.certifier
+        files = self.files
+        certifier = self.certifier
         files.judge(self.members, self.safe, self._last_finite(), certifier.replays.kept if certifier else ())
         if certifier is not None:
             certifier.advanced(self.safe, files.staying, files.certified if certifier.in_files else None)
@@ -370,7 +380,8 @@ class Coordinator:
         self._aborted = {key for key in self._aborted if key.step > self._aborted_up_to}
 
     def _find_safe(self, complete: set[Key]) -> None:
-        good, every = self.safe, self.retention.every
+        good = self.safe
+        every = self.retention.every
         # In order: if the replicas differ at one key, a later key does not make up for it.
         for key in sorted(filter(self._is_undecided, complete)):
             if self.certifier is not None and not self.certifier.allows(key, good, self.files.persist):
@@ -408,4 +419,6 @@ class Coordinator:
     def _last_finite(self) -> Key | None:
         if self.safe is None or (self.durable_interval is None and not self.has_files) or not self.has_heard_all:
             return None
-        return self.safe if all(self._heard[node_id].not_finite > self.safe.step for node_id in self.members) else None
+        if all(self._heard[node_id].not_finite > self.safe.step for node_id in self.members):
+            return self.safe
+        return None

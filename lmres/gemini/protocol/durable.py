@@ -117,7 +117,8 @@ class FileOrders:
         if self._busy.isdisjoint(members):
             for key in sorted(key for key in self._failed if key < safe):
                 del self._failed[key]
-                self._abandoned, self._settled = (*self._abandoned, key)[-_MAX_ABANDONED:], max(self._settled, key)
+                self._abandoned = (*self._abandoned, key)[-_MAX_ABANDONED:]
+                self._settled = max(self._settled, key)
             if self.due == safe or (self.is_time and self._shared.get(safe, {}).keys() >= set(members)):
                 self.order(safe)
         if last_finite is not None:
@@ -129,14 +130,18 @@ class FileOrders:
 
     def deletable(self) -> tuple[Key, ...]:
         """Return the keys older than the kept ones that are still in files somewhere, and those that have failed."""
-        anywhere = frozenset().union(*self._durable.values()) if self._kept else frozenset()
+        if self._kept:
+            anywhere = frozenset().union(*self._durable.values())
+        else:
+            anywhere = frozenset()
         return tuple(sorted({key for key in anywhere if key < self._kept[-1]} | {*self._abandoned} - {*self._kept}))
 
     def order(self, key: Key) -> None:
         """Have this key written, also if vaults are busy."""
         if key in self.persist:
             return
-        self.persist, self.is_time = (*self.persist[-1:], key), False
+        self.persist = (*self.persist[-1:], key)
+        self.is_time = False
         by_node = self._shared.get(key, {})
         sharing = sharing_ranks({rank: digest for digests in by_node.values() for rank, digest in digests.items()})
         self._sharing = {other: ranks for other, ranks in self._sharing.items() if other in self.persist}

@@ -222,7 +222,9 @@ class GroupShape(NamedTuple):
 def group_shape(topology: str) -> GroupShape | None:
     """Return the numbers of a ``topology_text``, None for any other text."""
     found = _TOPOLOGY.fullmatch(topology)
-    return None if found is None else GroupShape(int(found[1]), int(found[2]))
+    if found is None:
+        return None
+    return GroupShape(int(found[1]), int(found[2]))
 
 
 def donor_of(rank: int, old_world_size: int) -> int:
@@ -242,7 +244,9 @@ def sharing_ranks(shared: Mapping[int, Hashable]) -> dict[int, int]:
 
 def named_writers(sharing: Mapping[int, int]) -> tuple[int, ...]:
     """Return the writers of ``sharing_ranks`` in its order; nothing if a reader finds them all without being told."""
-    return tuple(sharing.values()) if max(sharing.values(), default=0) >= FIRST_RANKS else ()
+    if max(sharing.values(), default=0) >= FIRST_RANKS:
+        return tuple(sharing.values())
+    return ()
 
 
 def writers_by_rank(sharing: Sequence[int], named: Sequence[int]) -> dict[int, int]:
@@ -275,7 +279,8 @@ def complete_in_files(files: Collection[Copy]) -> dict[Key, Copy]:
         by_key[copy.key].append(copy)
     complete = {}
     for key, copies in by_key.items():
-        count, held = copies[0].world_size, {part for copy in copies for part in copy.held()}
+        count = copies[0].world_size
+        held = {part for copy in copies for part in copy.held()}
         has_all_ranks = count > 0 and sum(copy.rank < count for copy in copies) == count
         if has_all_ranks and all(copy.shared in held for copy in copies):
             trust: Trust = "verified" if all(copy.trust == "verified" for copy in copies) else "unverified"

@@ -48,9 +48,13 @@ class LagMeter:
             return
         self._open = {later: at_s for later, at_s in self._open.items() if later > step}
         before, before_s = self._safe or (step, began_s)
-        self._safe, self.safe_after_s = (step, began_s), now_s - began_s
+        self._safe = (step, began_s)
+        self.safe_after_s = now_s - began_s
         # The vault sees only captured steps. Those made since the capture follow from the speed between two captures.
-        steps = int((step - before) * (now_s - before_s) / (began_s - before_s)) if began_s > before_s else 0
+        if began_s > before_s:
+            steps = int((step - before) * (now_s - before_s) / (began_s - before_s))
+        else:
+            steps = 0
         self._rounds.append((now_s, MeasuredLag(safe_after_s=now_s - began_s, lag_s=now_s - before_s, lag_steps=steps)))
         while now_s - self._rounds[0][0] > WINDOW_S:
             self._rounds.popleft()

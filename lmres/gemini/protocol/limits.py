@@ -76,8 +76,14 @@ class MemoryRoom:
         """Return what the limit is and how it reaches ``needed`` bytes. ``instead``: another thing that would help."""
         free = self.available + self.held
         percent = -(-100 * needed // max(free, 1))
-        remedy = f"raise the fraction to at least {percent / 100:g}" if percent < 100 else "give the job more memory"
-        peaks = f" beside the workers' peak, which takes {size_text(self.for_peaks)} more" if self.for_peaks else ""
+        if percent < 100:
+            remedy = f"raise the fraction to at least {percent / 100:g}"
+        else:
+            remedy = "give the job more memory"
+        if self.for_peaks:
+            peaks = f" beside the workers' peak, which takes {size_text(self.for_peaks)} more"
+        else:
+            peaks = ""
         return (
             f"the vault may hold {size_text(self.limit)} (checkpoint.memory_limit_fraction {self.fraction:g} of the "
             f"{size_text(free)} available to it{peaks}): {remedy}, or {instead}"
@@ -87,4 +93,6 @@ class MemoryRoom:
 def size_text(count: int) -> str:
     if count < 1 << 20:
         return f"{count} bytes"
-    return f"{count / (1 << 20):.1f} MiB" if count < 1 << 30 else f"{count / (1 << 30):.2f} GiB"
+    if count < 1 << 30:
+        return f"{count / (1 << 20):.1f} MiB"
+    return f"{count / (1 << 30):.2f} GiB"

@@ -167,11 +167,14 @@ class CapturePace:
     """Keeps the capture ``interval`` that is in force, in steps, and the ``choice`` of this rank."""
 
     def __init__(self, rules: PaceRules) -> None:
-        self.rules, self.interval = rules, rules.first_interval
+        self.rules = rules
+        self.interval = rules.first_interval
         self.is_measured = rules.interval_steps == 0
         self.choice = IntervalChoice(reason="unmeasured" if self.is_measured else "fixed")
         self._spans: deque[CostSpan] = deque(maxlen=RECENT)
-        self._replay_s = self._quiet_s = self._wall_s = 0.0
+        self._replay_s = 0.0
+        self._quiet_s = 0.0
+        self._wall_s = 0.0
         self._spent_s: dict[str, float] = {}
         self._late_s = min(UNMEASURED_S if self.is_measured else math.inf, rules.max_interval_s or math.inf)
 
@@ -195,15 +198,20 @@ class CapturePace:
     def extra_step(self, step: int, step_s: float) -> int | None:
         """Return the step to ask for in place of a missed capture; None if the next regular one is too near."""
         lead = 1 + math.ceil(LEAD_S / max(step_s, 1e-6))
-        return step + lead if step + 2 * lead <= self.due_before(step) + self.interval else None
+        if step + 2 * lead <= self.due_before(step) + self.interval:
+            return step + lead
+        return None
 
     def passed(self, span: CostSpan) -> None:
         """Add a finished span, and choose anew."""
-        rules, spans, before = self.rules, self._spans, self.choice
+        rules = self.rules
+        spans = self._spans
+        before = self.choice
         self._count(span)
         step_s = statistics.median(max(1e-6, (s.wall_s - s.capture_s - s.replay_s) / s.steps) for s in spans)
         cost_s = sorted(s.cost_s for s in spans)[len(spans) // RECENT]  # other load only adds to a measurement
-        steps, replay_steps = rules.interval_steps, 0
+        steps = rules.interval_steps
+        replay_steps = 0
         reason: Reason = "fixed"
         if self.is_measured:
             anyway = min((s.agent_s + s.steps_s) / s.wall_s for s in spans)
@@ -212,13 +220,16 @@ class CapturePace:
             if steps < before.steps <= self._choose(cost_s, (1 - REPLAY_SHARE) * left, step_s / STAYS_WITHIN)[0]:
                 steps = before.steps
             if steps < (copy_steps := statistics.median(s.copy_steps for s in spans)):
-                steps, reason = _at_least(copy_steps), "device"
+                steps = _at_least(copy_steps)
+                reason = "device"
             if len(spans) < RECENT and steps > (most := GROWTH * (before.steps or rules.first_interval)):
-                steps, reason = most, "unmeasured"
+                steps = most
+                reason = "unmeasured"
             replay_steps = self._choose(self._replay_s, REPLAY_SHARE * left, step_s)[0]
             self._late_s = min(max(2 * steps * step_s, UNMEASURED_S), rules.max_interval_s or math.inf)
         if rules.max_interval_s is not None and steps * step_s > rules.max_interval_s:
-            steps, reason = _at_most(rules.max_interval_s / step_s), "bound"
+            steps = _at_most(rules.max_interval_s / step_s)
+            reason = "bound"
         self.choice = IntervalChoice(
             steps=steps,
             replay_steps=rules.replay_steps and max(rules.replay_steps, replay_steps),
@@ -232,7 +243,8 @@ class CapturePace:
         self._spans.append(span)
         self._quiet_s += span.wall_s
         self._replay_s = max(span.replay_s, FADES * self._replay_s)  # most spans have none
-        beside_s, weight = span.beside_s + span.agent_s, math.exp(-span.wall_s / MEMORY_S)
+        beside_s = span.beside_s + span.agent_s
+        weight = math.exp(-span.wall_s / MEMORY_S)
         spent = {"steps": span.steps_s, "captures": span.capture_s, "replays": span.replay_s, "beside": beside_s}
         self._spent_s = {source: weight * self._spent_s.get(source, 0.0) + took_s for source, took_s in spent.items()}
         self._wall_s = weight * self._wall_s + span.wall_s
@@ -246,8 +258,11 @@ class CapturePace:
             "files": min((rules.files_s or math.inf) / step_s, rules.files_steps or math.inf),
         }
         reason = min(most, key=most.__getitem__)
-        steps, affordable = _at_most(most[reason]), _at_least(cost_s / (share * step_s))
-        return (affordable, "budget") if affordable > steps else (steps, reason)
+        steps = _at_most(most[reason])
+        affordable = _at_least(cost_s / (share * step_s))
+        if affordable > steps:
+            return (affordable, "budget")
+        return (steps, reason)
 
     def is_late(self, *, steps: int, since_s: float) -> bool:
         """Return whether steps have become so slow that the next capture must come sooner, and request that."""

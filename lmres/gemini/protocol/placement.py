@@ -57,7 +57,8 @@ def groups(node_ids: Sequence[str], copies: int) -> list[list[str]]:
 
 def _apart(members: Sequence[str], domain: Mapping[str, str], copies: int) -> list[str]:
     """Order a group so that close neighbours are in different domains, as far as a greedy choice finds it."""
-    left, ring = list(members[1:]), [members[0]]
+    left = list(members[1:])
+    ring = [members[0]]
     while left:
         near = [domain[n] for n in ring[-(copies - 1) :]] if copies > 1 else []
         sizes = Counter(domain[n] for n in left)
@@ -80,7 +81,8 @@ def _move_apart(partners: dict[str, list[str]], domain: Mapping[str, str], copie
 
     ``domain``: has the active nodes first.
     """
-    loads, moved = Counter(holder for holders in partners.values() for holder in holders), False
+    loads = Counter(holder for holders in partners.values() for holder in holders)
+    moved = False
     hopeless: set[frozenset[str]] = set()  # outside these domains no node has room, until the next move
     for node_id, holders in partners.items():
         for i, holder in enumerate(holders):
@@ -92,7 +94,8 @@ def _move_apart(partners: dict[str, list[str]], domain: Mapping[str, str], copie
                 continue
             free = [n for n in domain if domain[n] not in near and loads[n] < 2 * (copies - 1)]
             if free:
-                holders[i], moved = min(free, key=loads.__getitem__), True
+                holders[i] = min(free, key=loads.__getitem__)
+                moved = True
                 loads[holder] -= 1
                 loads[holders[i]] += 1
                 hopeless.clear()

@@ -115,7 +115,8 @@ def choose(
         if old is not None:
             own = stock.copies[key][0].topology
             if old.world_size != len(slots) * local_world_size:
-                homes, size = dict.fromkeys(range(old.nodes), ""), old.local_world_size
+                homes = dict.fromkeys(range(old.nodes), "")
+                size = old.local_world_size
         step = stock.step(key, own, size)
         why = _excluded(step, banned, doubts)
         if not step.by_rank:
@@ -136,7 +137,10 @@ def choose(
             return NothingToRestore(reason=reason, lost=True, refused=True)
         if not why and not missing:
             is_resized = homes is not slots
-            source = _of_donors(step, found, slots, local_world_size) if is_resized else _of_slots(step, found, slots)
+            if is_resized:
+                source = _of_donors(step, found, slots, local_world_size)
+            else:
+                source = _of_slots(step, found, slots)
             choice = _choice(step, found, homes, source, refused, "" if own == topology else own)
             return replace(choice, incomplete=tuple(incomplete))
         refused.append(f"{_key_text(key)} {why or _missing_text(missing)}")
@@ -203,7 +207,9 @@ class Stock:
             for copy in h.copies:
                 found = lists.get((copy.step, copy.origin))
                 if found is None:
-                    found = lists[copy.key] = stock.copies[copy.key], stock.nodes[copy.key] = [], []
+                    found = [], []
+                    lists[copy.key] = found
+                    stock.copies[copy.key], stock.nodes[copy.key] = found
                 if not found[0] or copy.is_banned or copy.history != found[0][0].history:
                     stock.samples.append(copy)
                 found[0].append(copy)
@@ -221,7 +227,8 @@ class Stock:
     def step(self, key: Key, topology: str, local_world_size: int) -> _Step:
         """Return the copies of one key by rank. A decision asks again for each group that it considers."""
         if (key, topology, local_world_size) not in self._steps:
-            step = self._steps[key, topology, local_world_size] = _Step(key, local_world_size)
+            step = _Step(key, local_world_size)
+            self._steps[key, topology, local_world_size] = step
             step.add(zip(self.copies[key], self.nodes[key], strict=True), topology)
         return self._steps[key, topology, local_world_size]
 
@@ -321,7 +328,10 @@ def _find(stock: Stock, step: _Step, slots: Mapping[int, str]) -> dict[int, _Ava
     }
     copies = {rank: step.by_rank.get(rank, []) for rank in away}
     digests = {part.digest for of_rank in copies.values() for c in of_rank for part in (c.shared, c.own)}
-    files = [] if step.for_all is None else [_Availability(source="durable", trust=step.for_all[0].trust)]
+    if step.for_all is None:
+        files = []
+    else:
+        files = [_Availability(source="durable", trust=step.for_all[0].trust)]
     for homes in (set(away.values()), None):  # another node seldom has a part in a copy of another key
         places = stock.places(digests, step.key, homes)
         found = {}
@@ -349,10 +359,12 @@ def _trust_at_home(copies: Sequence[Copy], parts: Mapping[str, int]) -> Trust | 
 
 def _availability(places: _Places, copy: Copy, home: str) -> _Availability:
     sources: list[Source] = ["local"]
-    missing, others = [], []
+    missing = []
+    others = []
     for name, part in copy.parts():
         content = part.digest, part.length
-        holders, ranks = places.nodes[content], places.ranks[content]
+        holders = places.nodes[content]
+        ranks = places.ranks[content]
         if part.length == 0 or home in holders:
             continue
         if holders:
@@ -385,7 +397,8 @@ def _of_donors(
         return dict.fromkeys(sorted(slots), "durable")
 
     def is_local(slot: int) -> bool:
-        parts, first = step.in_memory.get(slots[slot], {}), slot * local_world_size
+        parts = step.in_memory.get(slots[slot], {})
+        first = slot * local_world_size
         donors = (donor_of(rank, len(found)) for rank in range(first, first + local_world_size))
         return all(_trust_at_home(step.by_rank[donor], parts) for donor in donors)
 
@@ -408,7 +421,9 @@ def _excluded(step: _Step, banned: frozenset[tuple[int, int]], doubts: tuple[Dou
         return "is not trusted any more"
     if step.key in banned:
         return "is banned, because it is damaged or has led to a failure"
-    return "" if step.finite else "holds values that are not finite"
+    if step.finite:
+        return ""
+    return "holds values that are not finite"
 
 
 def differing(stock: Stock, key: Key, topology: str) -> str:
@@ -431,7 +446,9 @@ def differing(stock: Stock, key: Key, topology: str) -> str:
     for rank, part in shared(verified).items():
         if part.length and rank in now:
             digests_now.setdefault(part.digest, set()).add(now[rank].digest)
-    return "differs between ranks that were equal before" if any(len(d) > 1 for d in digests_now.values()) else ""
+    if any(len(d) > 1 for d in digests_now.values()):
+        return "differs between ranks that were equal before"
+    return ""
 
 
 def _choice(
@@ -442,7 +459,11 @@ def _choice(
     refused: list[str],
     other_topology: str,
 ) -> RestoreChoice:
-    key, saved_by = step.key, f"saved by {topology_words(other_topology)}; " if other_topology else ""
+    key = step.key
+    if other_topology:
+        saved_by = f"saved by {topology_words(other_topology)}; "
+    else:
+        saved_by = ""
     by_source = {name: [s for s in source if source[s] == name] for name in _FARTHEST}
     origins = ", ".join(f"{_WORDS[n]}: slot{'s' * (len(s) > 1)} {_spans(s)}" for n, s in by_source.items() if s)
     newer = f"; {_first_few(refused)}" if refused else ""
@@ -481,7 +502,10 @@ def _key_text(key: Key) -> str:
 
 
 def _missing_text(missing: dict[int, tuple[str, ...]]) -> str:
-    whole = "" if all(names == PART_NAMES for names in missing.values()) else " whole"
+    if all(names == PART_NAMES for names in missing.values()):
+        whole = ""
+    else:
+        whole = " whole"
     return f"is incomplete (no{whole} copy of the state of rank{'s' * (len(missing) > 1)} {_spans(sorted(missing))})"
 
 
@@ -493,4 +517,6 @@ def _spans(numbers: list[int]) -> str:
 
 def _first_few(texts: list[str]) -> str:
     shown = "; ".join(texts[:_MAX_SHOWN])
-    return f"{shown}; and {len(texts) - _MAX_SHOWN} more" if len(texts) > _MAX_SHOWN else shown
+    if len(texts) > _MAX_SHOWN:
+        return f"{shown}; and {len(texts) - _MAX_SHOWN} more"
+    return shown

@@ -48,7 +48,10 @@ class Allocator:
         self.budget: MemoryBudget | None = None
         self._peers = 0
         self._last_copies: int | None = None  # their size when a key was last safe
-        self._knows_copies = self._is_resized = self._is_settled = self._is_looking = False
+        self._knows_copies = False
+        self._is_resized = False
+        self._is_settled = False
+        self._is_looking = False
         self._running = 0
         self._starved_since_s: float | None = None
         self._ceiling: tuple[int, str] | None = None  # a limit that the system has forced, and why
@@ -56,10 +59,13 @@ class Allocator:
         self._lent: list[Segment] = []
 
     def assign(self, assignment: Assignment, *, new: bool) -> None:
-        self._peers, self._is_resized = len(assignment.peers), assignment.is_resized
+        self._peers = len(assignment.peers)
+        self._is_resized = assignment.is_resized
         if new:
             self._last_copies = None if assignment.is_resized else self._last_copies
-            self._knows_copies, self.budget, self._starved_since_s = False, None, None
+            self._knows_copies = False
+            self.budget = None
+            self._starved_since_s = None
             self._reported = "" if self._reported == "state" else self._reported
         self.needs_changed(measure=new)
 
@@ -97,7 +103,8 @@ class Allocator:
             self.services.memory.unspare(self._lent)
             self._lent = []
         if not self._knows_copies and verdict.safe is not None and verdict.safe.origin == generation:
-            self._knows_copies, self._is_settled = True, False
+            self._knows_copies = True
+            self._is_settled = False
         found = None if self._is_settled else self._plan()
         if found is None:
             return
@@ -122,12 +129,16 @@ class Allocator:
         """Return what does not fit and what to do, or ""."""
         if self.budget is None or not self.budget.lacks:
             return ""
-        return shortage(self.budget, self._room) if self._ceiling is None else self._ceiling[1]
+        if self._ceiling is None:
+            return shortage(self.budget, self._room)
+        return self._ceiling[1]
 
     def status(self) -> dict[str, object] | None:
         """Return the budget, or None while it rests on a guess."""
         is_guessed = any(rank.likely_need is None for rank in self.ranks.values())
-        return None if self.budget is None or is_guessed else {**asdict(self.budget), "reason": self.shortage}
+        if self.budget is None or is_guessed:
+            return None
+        return {**asdict(self.budget), "reason": self.shortage}
 
     def _plan(self) -> MemoryBudget | None:
         """Return the budget, or None if no size is known yet. A rank of unknown size counts like the largest one."""
@@ -182,7 +193,8 @@ class Allocator:
             return
         if self._starved_since_s is None:
             self._starved_since_s = now_s
-        is_long, held = now_s - self._starved_since_s >= REFUSED_S, self.services.memory.held
+        is_long = now_s - self._starved_since_s >= REFUSED_S
+        held = self.services.memory.held
         self.reclaim(is_long)
         if self.services.memory.held < held:
             self.services.loop.call(self.services.changed)

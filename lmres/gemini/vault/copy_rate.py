@@ -25,7 +25,8 @@ class CopyRate:
         rate = self._bytes_per_s
         if rate is None or self._lifted.is_set():
             return wanted
-        count, now_s = min(wanted, max(1, int(rate * TURN_S))), time.monotonic()
+        count = min(wanted, max(1, int(rate * TURN_S)))
+        now_s = time.monotonic()
         with self._lock:
             turn_s = max(self._next_s, now_s - TURN_S)  # a thread that woke up late may catch up
             self._next_s = turn_s + count / rate
@@ -34,4 +35,6 @@ class CopyRate:
 
     def least_s(self, size: int) -> float:
         """Return how long so many bytes take at the limit."""
-        return 0.0 if self._bytes_per_s is None else size / self._bytes_per_s
+        if self._bytes_per_s is None:
+            return 0.0
+        return size / self._bytes_per_s

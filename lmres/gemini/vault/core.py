@@ -95,7 +95,8 @@ class VaultCore:
 
     def least_copy_s(self) -> float:
         """Return how long the limit on the rate lets a snapshot take to its holders, if they lack all of it."""
-        budget, holders = self.allocator.budget, len(self.assignment.peers) if self.assignment else 0
+        budget = self.allocator.budget
+        holders = len(self.assignment.peers) if self.assignment else 0
         return self._services.copy_rate.least_s(holders * budget.state_bytes if budget else 0)
 
     def _is_training_waiting(self) -> bool:
@@ -150,7 +151,9 @@ class VaultCore:
         """
         found = [copy.shared for rank in self.ranks.values() for copy in rank.copies() if copy.key == key]
         is_missed = key == self.coordinator.safe and not any(map(self.is_restoring, self.ranks.values()))
-        return set(found) if len(found) == len(self.ranks) or (is_missed and self.allocator.is_plentiful) else None
+        if len(found) == len(self.ranks) or (is_missed and self.allocator.is_plentiful):
+            return set(found)
+        return None
 
     def prepare(self, prepare: Prepare) -> None:
         """Start to load the snapshots. The old workers are gone, so their memory may be reused.
@@ -161,7 +164,8 @@ class VaultCore:
         self._begin(prepare.generation, prepare.world_size or self._host.world_size, is_resized=prepare.old is not None)
         self._bases[prepare.generation] = prepare.key
         known = (copy.root for copy in (*prepare.manifests, *self.in_memory()) if copy.key == prepare.key)
-        history = self._histories[prepare.generation] = next(known, prepare.origin)
+        history = next(known, prepare.origin)
+        self._histories[prepare.generation] = history
         self.persister.abandoner.abandon(prepare.abandoned if 0 in prepare.ranks else (), history)
         if self._restoration is not None:
             self._restoration.cancel()
@@ -172,7 +176,10 @@ class VaultCore:
             self.receiver.drop_except(self._past_of(prepare.key))
             self.allocator.lend_buffers()
         old = prepare.old
-        donor = self._rank if old is None else partial(self._host.donor, old_size=old.world_size, restored=prepare.key)
+        if old is None:
+            donor = self._rank
+        else:
+            donor = partial(self._host.donor, old_size=old.world_size, restored=prepare.key)
         self._restoration = Restoration(
             self._services,
             prepare,
@@ -202,7 +209,8 @@ class VaultCore:
 
         The safe key goes only if nothing else is left to free, and its backups first.
         """
-        held, safe = self._services.memory.held, self.coordinator.safe
+        held = self._services.memory.held
+        safe = self.coordinator.safe
         if is_overdue:
             self.persister.give_way()
         self.receiver.drop_former(() if self._host.is_resized else self.ranks.keys())
@@ -224,7 +232,8 @@ class VaultCore:
         elif fetched is None:
             self._services.emit("problem", {"rank": rank.rank, "reason": why})
         else:
-            copy, self.progress.ever = fetched.copy, True
+            copy = fetched.copy
+            self.progress.ever = True
             fields = {"step": copy.step, "origin": copy.origin, "source": fetched.source, "moved": fetched.moved}
             self._services.emit("restored", {"rank": rank.rank, **fields})
             rank.drop_except(self._past_of(copy.key))
@@ -272,17 +281,20 @@ class VaultCore:
             raise ValueError(f"generation {generation} is over, generation {self.generation} has begun")
         self.saver.end_rescue()
         if generation != self.generation:
-            self.generation, self.state = generation, VaultState.UNASSIGNED
+            self.generation = generation
+            self.state = VaultState.UNASSIGNED
             for rank in self.ranks.values():
                 if rank.worker is not None:
                     rank.worker.close(f"generation {generation} begins")
             if is_resized or world_size != self._host.world_size:
                 self._host.retire(self.ranks)
-        self._host.world_size, self._host.is_resized = world_size, is_resized
+        self._host.world_size = world_size
+        self._host.is_resized = is_resized
 
     def answer_workers(self) -> None:
         """Send the restored snapshots to the workers that wait for them, as far as they are known."""
-        assignment, restoration = self.assignment, self._restoration
+        assignment = self.assignment
+        restoration = self._restoration
         if assignment is None or assignment.generation != self.generation:
             return
         for rank in self.ranks.values():
@@ -293,7 +305,10 @@ class VaultCore:
                 restoration.begin(rank)
                 answer = restoration.answer(rank)
             else:  # with a safe key, the request to prepare it is on its way
-                answer = (messages.SnapshotNotFound(), ()) if assignment.safe is None else None
+                if assignment.safe is None:
+                    answer = (messages.SnapshotNotFound(), ())
+                else:
+                    answer = None
             if answer is not None:
                 worker.awaits = False
                 worker.send(*answer)
@@ -327,7 +342,9 @@ class VaultCore:
         if order is None or order.old is not None or order.key != verdict.safe or self.persister.files.durable:
             return verdict
         goes_back = any((doubt.step, doubt.origin) == order.key for doubt in order.abandoned)
-        return replace(verdict, persist=(order.key,)) if goes_back else verdict
+        if goes_back:
+            return replace(verdict, persist=(order.key,))
+        return verdict
 
     def _balance(self) -> None:
         is_busy = self.saver.is_setting_aside or any(map(self.is_restoring, self.ranks.values()))
@@ -345,7 +362,10 @@ class VaultCore:
         ranks = self.ranks.values()
         complete, seen, settled_step = sum_up_keys([self._keys_of(rank) for rank in ranks])
         comparing = self._services.options.compare != "off"
-        digested = frozenset.intersection(*(rank.digested for rank in ranks)) if ranks else frozenset[Key]()
+        if ranks:
+            digested = frozenset.intersection(*(rank.digested for rank in ranks))
+        else:
+            digested = frozenset[Key]()
         prints: dict[Key, dict[int, StateDigest]] = {}
         for rank in ranks if comparing else ():
             for key, digest in rank.prints(self.coordinator.safe, digested).items():
@@ -375,7 +395,8 @@ class VaultCore:
         )
 
     def _keys_of(self, rank: LocalRank) -> tuple[int, dict[Key, bool]]:
-        keys, safe = {}, self.coordinator.safe
+        keys = {}
+        safe = self.coordinator.safe
         for buffer in rank.buffers:
             key = buffer.key
             if key and key.origin == self.generation and not buffer.is_dropped and (safe is None or key >= safe):
@@ -387,7 +408,8 @@ class VaultCore:
         return rank.last_step, keys
 
     def _on_verdict(self, verdict: GroupVerdict, before: GroupVerdict) -> None:
-        ranks, safe = self.ranks.values(), verdict.safe
+        ranks = self.ranks.values()
+        safe = verdict.safe
         if verdict.verified:
             self.receiver.verified(verdict.verified)
             for rank in ranks:

@@ -103,7 +103,8 @@ class PartSources:
 
     def __init__(self, services: Services, prepare: Prepare, here: Sequence[Copy], listed: Sequence[Copy]) -> None:
         """``here``: the sealed snapshots of the ranks to load. ``listed``: those in files, as they were last listed."""
-        options, self.key = services.options, prepare.key
+        options = services.options
+        self.key = prepare.key
         self.manifests = [c for c in (*prepare.manifests, *here) if c.key == self.key and c.rank in prepare.ranks]
         digests = [part.digest for copy in self.manifests for _, part in copy.parts()]
         others = [peer for peer in prepare.sources if peer.node_id != options.node_id]
@@ -138,7 +139,8 @@ class Fetch:
         """Load the snapshot. Raises StateError if no source has it complete, VaultError if it may work later."""
         began_s = time.monotonic()
         while True:
-            self._tried, self._moved = [], 0
+            self._tried = []
+            self._moved = 0
             for manifest in self._variants():
                 try:
                     labels = self._shared(manifest.shared), self._part("own", manifest.own)
@@ -279,7 +281,9 @@ class Fetch:
                 self._source_failed = self._source_failed or not isinstance(error, (PartMissing, DigestMismatch))
                 self._tried.append(f"{holder.peer.node_id}: {error}")
                 continue
-            return "peer" if name != "shared" or self._rank.rank in holder.ranks else "replica"
+            if name != "shared" or self._rank.rank in holder.ranks:
+                return "peer"
+            return "replica"
         return None
 
     def _from_files(self, name: str, part: StatePart, view: memoryview) -> bool:

@@ -41,14 +41,17 @@ class KnownFiles:
 
     @property
     def skipped(self) -> Stretches:
-        return self.assignment.skipped if self.assignment is not None else ()
+        if self.assignment is None:
+            return ()
+        return self.assignment.skipped
 
     def ranks(self, key: Key) -> frozenset[int]:
         """Return the ranks whose snapshots of this key are in files."""
         return frozenset(self._histories.get(key, ()))
 
     def assign(self, assignment: Assignment, history: int) -> None:
-        self.assignment, self.history = assignment, history
+        self.assignment = assignment
+        self.history = history
         self._find_durable()
 
     def listing_begins(self) -> None:
@@ -110,7 +113,8 @@ class Listing:
         self._progress = progress
         self.found = layout.Scanned()
         self.ranks: frozenset[int] | None = None
-        self.is_reading = self._is_outdated = False
+        self.is_reading = False
+        self._is_outdated = False
 
     def refresh(self) -> None:
         """Start to read the directory. The event ``listed`` follows."""
@@ -125,7 +129,8 @@ class Listing:
 
     def _read(self, directory: str) -> None:
         if not self.is_reading:
-            self.is_reading, self._is_outdated = True, False
+            self.is_reading = True
+            self._is_outdated = False
             self._files.listing_begins()
             scan = partial(layout.scan, directory, self._services.options.run_id, self.ranks)
             self._services.scanning.run(scan, partial(self._done, directory))

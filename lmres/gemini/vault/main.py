@@ -86,7 +86,8 @@ def serve(options: VaultOptions, private: socket.socket, path: Path) -> None:
         log=log,
         copy_rate=CopyRate(options.copy_bytes_per_s),
     )
-    control, parts = listen(options.address, options.ports), _serve_parts(services)
+    control = listen(options.address, options.ports)
+    parts = _serve_parts(services)
     core = VaultCore(services, parts_port=parts.port)
     reception = Reception(services, core, private=private, control=control, parts_port=parts.port)
 
@@ -130,7 +131,8 @@ def serve(options: VaultOptions, private: socket.socket, path: Path) -> None:
 
 def _serve_parts(services: Services) -> PartServer:
     """Serve the parts at the vault's address, and at the same port of its address for copies. Raises OSError."""
-    options, second = services.options, None
+    options = services.options
+    second = None
     first = listen(options.address, options.ports)
     for _ in range(_PORT_TRIES):
         host, port = first.getsockname()[:2]
@@ -143,7 +145,8 @@ def _serve_parts(services: Services) -> PartServer:
             log(f"cannot listen at {options.copy_address} port {port}: {error}")
             first.close()
             first = listen(options.address, options.ports)
-    run_id, secret = options.run_id, services.secret
+    run_id = options.run_id
+    secret = services.secret
     parts = PartServer(services.contents, first, run_id=run_id, secret=secret, log=log, rate=services.copy_rate)
     if second is not None:
         parts.accept_at(second)

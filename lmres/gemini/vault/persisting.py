@@ -80,7 +80,8 @@ class Persister:
     def assign(self, assignment: Assignment, history: int) -> None:
         before = self.files.assignment
         if before is not None and before.generation != assignment.generation:
-            self._begun = self._failed = None
+            self._begun = None
+            self._failed = None
             for key in list(self._waiting):
                 self._stop_waiting(key)
         new = tuple(each for each in assignment.skipped if each not in self.files.skipped)
@@ -143,7 +144,10 @@ class Persister:
 
         ``write_s``: how long the last write took, or the present one if that is longer already.
         """
-        writing_s = self._services.loop.attended_s - self._began_s if self.is_writing else 0.0
+        if self.is_writing:
+            writing_s = self._services.loop.attended_s - self._began_s
+        else:
+            writing_s = 0.0
         newest = max(self.files.durable & {self.files.complete, *self.files.aside}, default=None)
         return {
             "newest": None if newest is None else list(newest),
@@ -171,7 +175,8 @@ class Persister:
 
     def _write_lasting(self, verdict: GroupVerdict, ranks: Sequence[LocalRank]) -> None:
         """Begin with the oldest ordered key that must not be skipped, and keep the others in memory."""
-        every, sharing = self._services.options.retention.every, dict(verdict.sharing)
+        every = self._services.options.retention.every
+        sharing = dict(verdict.sharing)
         for key in verdict.persist:
             if key not in self._waiting and self._is_new(key) and is_lasting(key.step, every):
                 self._waiting[key] = _sealed(ranks, key), dict(sharing.get(key, ()))
@@ -200,7 +205,8 @@ class Persister:
             self._mark(key, layout.SET_ASIDE)
 
     def _mark(self, key: Key, name: str) -> None:
-        directory, run_id = self._services.options.durable_directory, self._services.options.run_id
+        directory = self._services.options.durable_directory
+        run_id = self._services.options.run_id
         assert directory is not None, "the key is in files"
         self._write_mark(partial(mark, directory, run_id, key, name))
 
@@ -225,11 +231,16 @@ class Persister:
         here = sharing_ranks({copy.rank: copy.shared for copy in copies.values() if copy.shared.length})
         writers = {**here, **writers}
         for buffer, copy in copies.items():
-            buffers = {"own": buffer} if copy.rank in writers else {"own": buffer, "shared": with_shared[copy.shared]}
+            if copy.rank in writers:
+                buffers = {"own": buffer}
+            else:
+                buffers = {"own": buffer, "shared": with_shared[copy.shared]}
             snapshot = SnapshotToWrite(copy.for_files(writers), {}, writers.get(copy.rank))
             self._sources.append(_Source(self._services, snapshot, buffers, most_spare=2 * len(ranks)))
-        self._begun, self._began_s = key, self._services.loop.attended_s
-        snapshots, directory = [source.snapshot for source in self._sources], options.durable_directory
+        self._begun = key
+        self._began_s = self._services.loop.attended_s
+        snapshots = [source.snapshot for source in self._sources]
+        directory = options.durable_directory
         self._job = job = WriteJob(
             *(PERIODIC, directory, options.run_id, key, snapshots),
             retention=options.retention,
@@ -252,7 +263,8 @@ class Persister:
         self._services.loop.after(_LOOK_S, partial(self._watch, job))
         if any(source.state is _SourceState.COPYING for source in self._sources):
             return
-        silent_s, directory = self._services.loop.attended_s - self._moved_s, self._services.options.durable_directory
+        silent_s = self._services.loop.attended_s - self._moved_s
+        directory = self._services.options.durable_directory
         for source in self._sources:
             source.unpin_if_read()
         key = job.key
@@ -273,14 +285,17 @@ class Persister:
         if self._failed != key and (is_current or problem != self.problem):
             self._services.log(problem)
         if self._failed != key and is_current:
-            self._failed, self.problem = key, problem[:_MAX_PROBLEM]
+            self._failed = key
+            self.problem = problem[:_MAX_PROBLEM]
 
     def _ended(self, job: WriteJob, _: None, error: Exception | None) -> None:
         sources, self._sources, self._job = self._sources, [], None
         if job.key not in self._pruner.ordered:
             self.files.note_written([each.copy for each in job.snapshots if each.is_written])
         if error is None:
-            self._failed, self.problem, self._took_s = None, "", self._services.loop.attended_s - self._began_s
+            self._failed = None
+            self.problem = ""
+            self._took_s = self._services.loop.attended_s - self._began_s
             self._services.emit("durable", {"step": job.key.step, "origin": job.key.origin})
         elif not job.is_cancelled:
             self._fail(job.key, str(error))
@@ -358,14 +373,16 @@ class _Source:
                 segment.release()
             for segment in self.spare.values():
                 self._services.memory.spare(segment, most=self._most_spare)
-            self._open, self.spare = [], {}
+            self._open = []
+            self.spare = {}
 
     def _copy(self) -> dict[str, Segment]:
         """Copy the parts to spare memory, in a thread. Return nothing if there is too little.
 
         If the bytes change meanwhile, the digest shows it.
         """
-        memory, spare = self._services.memory, {}
+        memory = self._services.memory
+        spare = {}
         try:
             for name, segment in self._segments.items():  # the size of the buffer, since that of a part varies
                 spare[name] = memory.take_touched(segment.capacity, "writing to files")
@@ -410,7 +427,8 @@ class _Pruner:
         self.ordered: set[Key] = set()
         self._waiting: set[Key] = set()
         self._kept: Collection[Key] = ()
-        self._is_busy = self._has_warned = False
+        self._is_busy = False
+        self._has_warned = False
 
     def remove(self, keys: Sequence[Key], kept: Collection[Key]) -> None:
         """``kept``: old steps that stay. A vault that has taken over its ranks may not know of them."""
@@ -422,10 +440,12 @@ class _Pruner:
             self._begin()
 
     def _begin(self) -> None:
-        options, files = self._services.options, self._files
+        options = self._services.options
+        files = self._files
         if self._is_busy or not self._waiting or files.assignment is None or options.durable_directory is None:
             return
-        ranks, complete = files.assignment.ranks, files.complete
+        ranks = files.assignment.ranks
+        complete = files.complete
         is_replaced = complete is not None and complete in files.durable and min(self._waiting) < complete
         prune = partial(
             layout.prune,
@@ -437,7 +457,8 @@ class _Pruner:
             also=self._waiting if 0 in ranks else (),  # else every host would read a step that lacks rank 0
             retention=options.retention,
         )
-        self._waiting, self._is_busy = set(), True
+        self._waiting = set()
+        self._is_busy = True
         self._services.writing.run(prune, self._ended)
 
     def _ended(self, pruned: layout.Pruned | None, error: Exception | None) -> None:
@@ -446,7 +467,8 @@ class _Pruner:
         for problem in pruned.problems:
             self._services.log(f"removing old files: {problem}")
         if pruned.refused and not self._has_warned:
-            self._has_warned, directory = True, self._services.options.durable_directory
+            self._has_warned = True
+            directory = self._services.options.durable_directory
             reason = (
                 f"old checkpoints are not removed ({pruned.refused[:_MAX_PROBLEM]}). It is tried again with each"
                 f" checkpoint, without another warning. If this job may not delete there, {directory} fills up"
@@ -467,16 +489,19 @@ class _Abandoner:
         self._persister = persister
         self._threads = Threads(services.loop, "abandon", 1)
         self._order: _Order = ((), 0)
-        self._has_reported = self._is_busy = False
+        self._has_reported = False
+        self._is_busy = False
 
     def abandon(self, doubts: tuple[Doubt, ...], history: int) -> None:
         """Start to mark the steps of this history that these doubts cover."""
-        self._order, self._has_reported = (doubts, history), False
+        self._order = (doubts, history)
+        self._has_reported = False
         if not self._is_busy:
             self._begin()
 
     def _begin(self) -> None:
-        directory, self._is_busy = self._services.options.durable_directory, False
+        directory = self._services.options.durable_directory
+        self._is_busy = False
         if directory is not None and self._order[0]:
             self._is_busy = True
             done = partial(self._done, self._order, self._persister.is_writing)

@@ -27,11 +27,13 @@ class SnapshotProgress:
 
     def follow(self, verdict: GroupVerdict, ranks: Collection[LocalRank]) -> None:
         """Report what is new in this verdict."""
-        newest, now_s = max(verdict.verified, default=None), time.monotonic()
+        newest = max(verdict.verified, default=None)
+        now_s = time.monotonic()
         if newest is not None and self._verified_s + _VERIFIED_S <= now_s:
             self._verified_s = now_s
             self._emit("verified", {"step": newest.step, "origin": newest.origin, "checks": ["state"]})
-        anchor, safe = verdict.anchor, verdict.safe
+        anchor = verdict.anchor
+        safe = verdict.safe
         if anchor is not None and anchor != self._anchor:
             self._anchor = anchor
             checks = ["state", "replay"] if anchor in verdict.verified else ["replay"]

@@ -81,7 +81,8 @@ class RankMemory:
             RankBuffer() for _ in range(BUFFERS_WITH_ANCHORS if services.options.anchors else BUFFERS_PER_RANK)
         ]
         self.worker: Worker | None = None
-        self.is_closed = self.granted_checksum = False
+        self.is_closed = False
+        self.granted_checksum = False
         self.replays = True
         self._services = services
         self._asked: messages.Reserve | None = None
@@ -94,14 +95,16 @@ class RankMemory:
 
     def attach(self, worker: Worker) -> None:
         assert self.worker is None
-        self.worker, self._round_s = worker, 0.0
+        self.worker = worker
+        self._round_s = 0.0
         for buffer in self.buffers:
             buffer.sent = {}
 
     def detach(self, *, dead: bool) -> None:
         """Release the worker. Its unfinished capture is lost, sealed ones stay. ``dead``: its process has ended."""
         worker, self.worker = self.worker, None
-        self._has_asked = self._reserved = False
+        self._has_asked = False
+        self._reserved = False
         if (granted := self.granted) is not None:
             self.clear(granted)
             granted.former_writer = None if dead else worker
@@ -121,13 +124,15 @@ class RankMemory:
 
     def reserve(self, asked: messages.Reserve) -> None:
         """Note the sizes that the worker needs. It learns of its memory by its next grant."""
-        self._asked, self._has_asked = asked, True
+        self._asked = asked
+        self._has_asked = True
         self.replays = self.replays if asked.replays is None else asked.replays
         for buffer in self.buffers:
             self.replace_memory(buffer)
 
     def forget_sizes(self) -> None:
-        self._asked, self._sizes = None, {}
+        self._asked = None
+        self._sizes = {}
 
     def learn(self, digest: str) -> None:
         """Note that the replicas of this rank are the ranks for which this digest or checksum is noted too."""
@@ -260,7 +265,8 @@ class RankMemory:
         for segment in (*buffer.segments.values(), *buffer.coming.values()):
             if segment not in segments.values():
                 self._services.memory.give_back(segment)
-        buffer.segments, buffer.coming = segments, {}
+        buffer.segments = segments
+        buffer.coming = {}
 
     @property
     def granted(self) -> RankBuffer | None:
@@ -276,8 +282,11 @@ class RankMemory:
     def clear(self, buffer: RankBuffer) -> None:
         """Empty the buffer and remove its parts from the index."""
         self._services.contents.remove(buffer.places)
-        buffer.copy = buffer.print = buffer.unmatched = None
-        buffer.places, buffer.is_dropped = [], False
+        buffer.copy = None
+        buffer.print = None
+        buffer.unmatched = None
+        buffer.places = []
+        buffer.is_dropped = False
         if buffer.state is not BufferState.EMPTY:
             buffer.move(BufferState.EMPTY)
 

@@ -35,8 +35,11 @@ class LocalRank:
         self.memory = RankMemory(rank, services)
         self.buffers = self.memory.buffers
         self._step_hashes = Segment(STEP_HASHES_BYTES, name="lmres-hashes")
-        self._generation, self._topology, self._history = 0, "", 0
-        self.last_step = self.forced_step = -1
+        self._generation = 0
+        self._topology = ""
+        self._history = 0
+        self.last_step = -1
+        self.forced_step = -1
         self.extra_step = 0
         """See ``messages.Missed``."""
         self.restoring = False
@@ -107,7 +110,10 @@ class LocalRank:
         """Withdraw the snapshot of this step. Return it marked as not finite, or None if it was not sealed."""
         key = Key(step, self._generation)
         buffer = self.find(key)
-        copy = None if buffer is None or buffer.copy is None else replace(buffer.copy, finite=False)
+        if buffer is None or buffer.copy is None:
+            copy = None
+        else:
+            copy = replace(buffer.copy, finite=False)
         if buffer is not None and copy is not None and key == safe:
             buffer.copy = copy  # other vaults rely on this key and may have no older one
         else:
@@ -116,7 +122,8 @@ class LocalRank:
 
     def set_pace(self, pace: messages.Pace) -> bool:
         """Note the worker's intervals. Return whether it asks for other ones than before."""
-        before, self.pace = self.pace.choice, pace
+        before = self.pace.choice
+        self.pace = pace
         return (before.steps, before.replay_steps) != (pace.choice.steps, pace.choice.replay_steps)
 
     def force(self, step: int) -> None:
@@ -216,7 +223,9 @@ class LocalRank:
     def has_shared_memory_for(self, key: Key) -> bool:
         """Return whether a restore would load this key into a buffer that has memory for a shared part."""
         buffer = self.find(key)
-        return bool(self.memory.shared_buffers) if buffer is None else "shared" in buffer.next
+        if buffer is None:
+            return bool(self.memory.shared_buffers)
+        return "shared" in buffer.next
 
     def begin_restore(self, key: Key, wanted: Sequence[Copy]) -> RankBuffer:
         """Return the buffer for a snapshot: the one that has most parts of it, otherwise the least useful with memory.
@@ -225,7 +234,8 @@ class LocalRank:
         """
 
         def worth(buffer: RankBuffer) -> tuple[int, int, int]:
-            copy, memory = buffer.copy, len(buffer.next)
+            copy = buffer.copy
+            memory = len(buffer.next)
             if copy is None:
                 return 0, memory, 1
             if copy.key == key:
@@ -253,9 +263,13 @@ class LocalRank:
 
     def begin(self, generation: int, safe: Key | None, topology: str, history: int) -> None:
         """Start a generation. Its steps count from the restored key."""
-        self._generation, self._topology, self._history = generation, topology, history
+        self._generation = generation
+        self._topology = topology
+        self._history = history
         self.replayed, self._not_finite, self.pace = (), None, messages.Pace()
-        self.forced_step, self.extra_step, self.not_finite_step = -1, 0, None
+        self.forced_step = -1
+        self.extra_step = 0
+        self.not_finite_step = None
         self.memory.forget_sizes()
         if safe is None:
             self.memory.learn("")
@@ -327,7 +341,8 @@ class LocalRank:
     def _publish(self, buffer: RankBuffer, copy: Copy, digest: StateDigest) -> None:
         contents = self._services.contents
         contents.remove(buffer.places)
-        buffer.copy, buffer.print = copy, digest
+        buffer.copy = copy
+        buffer.print = digest
         buffer.places = [contents.add(copy.part(name), segment, self.rank) for name, segment in buffer.segments.items()]
 
 

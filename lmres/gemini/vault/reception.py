@@ -76,7 +76,9 @@ class Reception:
     @property
     def away_s(self) -> float:
         """Return the seconds without an agent, 0 while one is connected."""
-        return 0.0 if self._agent is not None else self._services.loop.attended_s - self._without_agent_since_s
+        if self._agent is not None:
+            return 0.0
+        return self._services.loop.attended_s - self._without_agent_since_s
 
     @property
     def visited(self) -> bool:
@@ -196,8 +198,11 @@ class Reception:
             channel.refuse(why)
 
     def _worker(self, channel: VaultChannel, message: messages.WorkerHello, pid: int) -> str:
-        rank, generation, run_id = message.rank, message.generation, self._services.options.run_id
-        core, assignment = self._core, self._core.assignment
+        rank = message.rank
+        generation = message.generation
+        run_id = self._services.options.run_id
+        core = self._core
+        assignment = self._core.assignment
         if message.run_id and message.run_id != run_id:
             return f"this vault belongs to the run {run_id!r}, not to {message.run_id!r}"
         if generation < core.generation:
@@ -248,7 +253,8 @@ class Reception:
 
     def _carry_out(self, order: messages.Order, answer: Callable[[messages.Result], None]) -> None:
         """Carry out an order. ``answer`` is called once, now or later. Raises ValueError if the order is refused."""
-        core, services = self._core, self._services
+        core = self._core
+        services = self._services
         result: messages.Result = None
         match order:
             case messages.Assign():
@@ -287,7 +293,8 @@ class Reception:
 
 def status_of(core: VaultCore, memory: SegmentPool) -> dict[str, object]:
     """Return what a vault reports of itself, for its agent and for ``lmres status``."""
-    verdict, lag = core.coordinator.verdict, core.progress.lag.worst(time.monotonic())
+    verdict = core.coordinator.verdict
+    lag = core.progress.lag.worst(time.monotonic())
     return {
         "pid": os.getpid(),
         "frozen": core.state is not VaultState.ACTIVE,

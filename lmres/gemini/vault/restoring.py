@@ -91,7 +91,8 @@ class Restoration:
 
     def answer(self, rank: LocalRank) -> tuple[messages.VaultMessage, tuple[int, ...]] | None:
         """Return the answer for a worker of this rank, or None while it is not known."""
-        donor, old = self.donors.get(rank, rank), self.prepare.old
+        donor = self.donors.get(rank, rank)
+        old = self.prepare.old
         result = self._loads.get(donor.rank)
         if result is None or isinstance(result, _Pending):
             return None
@@ -132,7 +133,8 @@ class Restoration:
         if rank.rank not in self._loads:
             if not any(map(self._is_pending, self._loads)):
                 self.services.loop.after(_PROGRESS_S, self._tell)
-            load = self._loads[rank.rank] = _Pending()
+            load = _Pending()
+            self._loads[rank.rank] = load
             self._when_idle(rank, load)
 
     def _tell(self) -> None:
@@ -190,7 +192,10 @@ class Restoration:
                 self.make_room()
                 loop.after(_MEMORY_POLL_S, partial(self._when_idle, rank, load))
                 return
-        why = str(error) if isinstance(error, VaultError) else f"rank {rank.rank} could not be restored: {error!r}"
+        if isinstance(error, VaultError):
+            why = str(error)
+        else:
+            why = f"rank {rank.rank} could not be restored: {error!r}"
         why = f"{self.prepare.key}: {why}"
         may_pass = isinstance(error, VaultError) and not isinstance(error, StateError)
         self._loads[rank.rank] = messages.ClientRefused(why) if may_pass else messages.SnapshotNotFound(why)

@@ -56,7 +56,8 @@ class Saver:
 
     def save(self, order: SaveSnapshots) -> None:
         """Start to save, as soon as the snapshots are sealed. Repeating the same order does nothing."""
-        key, ranks = order.key, frozenset(order.ranks)
+        key = order.key
+        ranks = frozenset(order.ranks)
         if self._last_save == (key, ranks, order.is_finished):
             return
         self._last_save = key, ranks, order.is_finished
@@ -101,7 +102,9 @@ class Saver:
     def rescue(self, order: Rescue, verdict: GroupVerdict, local: Collection[int]) -> None:
         """Start to write the safe key and those that may be safe elsewhere: the ``local`` ranks, then the copies."""
         self.end_rescue()
-        stock, orders, within_s = Stock(), [], write_limit_s(self.services.memory.held)
+        stock = Stock()
+        orders = []
+        within_s = write_limit_s(self.services.memory.held)
         new = partial(SetAside, directories=(order.directory,), for_good=False, within_s=within_s, is_rescue=True)
         for copy in self.copies():
             stock.copies.setdefault(copy.key, []).append(copy)
@@ -125,7 +128,8 @@ class Saver:
 
     def end_rescue(self) -> None:
         """Give up a rescue because the run goes on. Its restore and its captures would wait for the write."""
-        current, self._rescues = self._rescues[:1], []
+        current = self._rescues[:1]
+        self._rescues = []
         for write in [write for write in self._writes if write.order in current]:
             write.cancel(waits=False)
             self._writes.remove(write)
@@ -192,7 +196,9 @@ class _OrderedWrite:
         del self._lacking[copy.rank]
 
     def _try_next(self) -> None:
-        order, options, loop = self.order, self.services.options, self.services.loop
+        order = self.order
+        options = self.services.options
+        loop = self.services.loop
         directory = self.directories[len(self._problems)]
         is_own = directory == options.durable_directory
         there = self._in_files if is_own else frozenset[int]()
@@ -204,7 +210,8 @@ class _OrderedWrite:
             reason = WriteReason(skips_written=order.is_rescue, marks_before=(*before, *rescued), marks_after=after)
         else:
             reason = FINISH if order.is_finished else STOP
-        snapshots, known = self._to_write(there), self.copies[0] if self.copies else self.files.listed.get(order.key)
+        snapshots = self._to_write(there)
+        known = self.copies[0] if self.copies else self.files.listed.get(order.key)
         job = self._current = WriteJob(
             *(reason, directory, options.run_id, order.key, snapshots),
             retention=options.retention,
@@ -224,7 +231,8 @@ class _OrderedWrite:
         writers = writers_by_rank(self.order.sharing, self.order.shared_by)
         if self._problems:
             here = {rank: each.copy.shared for rank, each in self._snapshots.items() if "shared" in each.fds}
-            sharing = writers = sharing_ranks(here)
+            sharing = sharing_ranks(here)
+            writers = sharing
         return [
             SnapshotToWrite(
                 each.copy.for_files(sharing) if "shared" in each.fds else each.copy, each.fds, writers.get(rank)

@@ -57,7 +57,9 @@ class WorkerLink:
 
     def _handle(self, message: VaultMessage) -> bool:
         """Return whether the message may have changed what the vault reports or grants. Raises ValueError."""
-        core, rank, when = self._core, self._rank, self._services.loop.when
+        core = self._core
+        rank = self._rank
+        when = self._services.loop.when
         match message:
             case messages.Seal():
                 rank.seal(message)
@@ -76,7 +78,8 @@ class WorkerLink:
                     self._services.log(f"rank {rank.rank}: the snapshot of step {message.step} was withdrawn")
             case messages.Force():
                 rank.force(message.step)
-                step, answer = message.step, partial(self._answer_force, message.step)
+                step = message.step
+                answer = partial(self._answer_force, message.step)
                 when(lambda: core.coordinator.verdict.accepted_step >= step or rank.worker is not self, answer)
             case messages.Pace():
                 return rank.set_pace(message)
@@ -98,7 +101,10 @@ class WorkerLink:
     def _reserve(self, message: messages.Reserve) -> None:
         if self._rank.worker is self:
             self._rank.memory.reserve(message)
-            restored = message.shared_bytes + message.own_bytes if self._core.has_restored else 0
+            if self._core.has_restored:
+                restored = message.shared_bytes + message.own_bytes
+            else:
+                restored = 0
             self._services.worker_processes[self._pid] = restored
             self._core.allocator.needs_changed(measure=True)
             self._core.changed()
@@ -109,12 +115,16 @@ class WorkerLink:
         A freeze does not wait long for digests, and this host may leave before another one has fetched the step. The
         copies get the time of one round, since their holder may never take them.
         """
-        core, rank, when = self._core, self._rank, self._services.loop.when
+        core = self._core
+        rank = self._rank
+        when = self._services.loop.when
         answer = partial(when, lambda: not rank.busy, partial(self.send, messages.Flushed(key.step)))
         when(lambda: core.announcer.verdict(rank.rank, key) is not False, answer, core.round_s())
 
     def _answer_force(self, step: int) -> None:
-        core, rank, verdict = self._core, self._rank, self._core.coordinator.verdict
+        core = self._core
+        rank = self._rank
+        verdict = self._core.coordinator.verdict
         if rank.worker is not self:
             return
         is_safe = verdict.safe is not None and verdict.safe.step == step  # also a restored one

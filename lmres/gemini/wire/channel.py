@@ -151,7 +151,10 @@ class VaultChannel:
         while self._unsent:
             data, fds = self._unsent[0]
             try:
-                sent = socket.send_fds(self.sock, [data], fds) if fds else self.sock.send(data)
+                if fds:
+                    sent = socket.send_fds(self.sock, [data], fds)
+                else:
+                    sent = self.sock.send(data)
             except BlockingIOError:
                 break
             except ConnectionError:  # the other end is gone, but what it has sent is still to be read, and then the end

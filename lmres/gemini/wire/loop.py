@@ -92,7 +92,8 @@ class EventLoop:
             wait_s = _POLL_S if self._conditions else _MAX_WAIT_S
             if self._timers:
                 wait_s = min(wait_s, self._timers[0][0] - time.monotonic())
-            ready, now_s = self._selector.select(0.0 if self._calls else max(0.0, wait_s)), time.monotonic()
+            ready = self._selector.select(0.0 if self._calls else max(0.0, wait_s))
+            now_s = time.monotonic()
             self.attended_s += min(now_s - last_s, max(0.0, wait_s) + _LATE_S)
             last_s = now_s
             for key, events in ready:

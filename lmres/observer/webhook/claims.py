@@ -55,7 +55,8 @@ class Claim:
         else:
             is_free = revision == self.revision and now_s - self.changed_s >= take_over_s
             if revision != self.revision:
-                self.revision, self.changed_s = revision, now_s
+                self.revision = revision
+                self.changed_s = now_s
         self.state = "mine" if is_free and _write(store, key, revision, _POSTING) else "theirs"
 
     def _is_news_again(self, posted: str) -> bool:

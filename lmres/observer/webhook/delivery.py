@@ -35,7 +35,8 @@ def post(
     login, _, place = parts.netloc.rpartition("@")
     if login:
         headers["Authorization"] = f"Basic {base64.b64encode(unquote(login).encode()).decode()}"
-    target, data = parts._replace(netloc=place).geturl(), json.dumps(body, default=str).encode()
+    target = parts._replace(netloc=place).geturl()
+    data = json.dumps(body, default=str).encode()
     for pause_s in (*PAUSES_S, None):
         asked_s = 0.0
         try:
@@ -60,4 +61,6 @@ def _cause(error: object) -> str:
     """Name an error without its text, which may hold the URL."""
     if isinstance(error, OSError) and not isinstance(error, ssl.SSLError) and (error.errno or 0) > 0:
         return os.strerror(error.errno or 0)
-    return "its name is not known" if type(error).__name__ == "gaierror" else type(error).__name__
+    if type(error).__name__ == "gaierror":
+        return "its name is not known"
+    return type(error).__name__

@@ -60,7 +60,8 @@ class MessageRules:
     def take(self, now_s: float) -> list[Message]:
         """Return the messages that are due, and forget them."""
         due = [name for name, (at_s, _) in self._held.items() if at_s <= now_s]
-        ready, self._ready = [*(self._held.pop(name)[1] for name in due), *self._ready], []
+        ready = [*(self._held.pop(name)[1] for name in due), *self._ready]
+        self._ready = []
         return ready
 
     def add_event(self, event: EventFields, token: str) -> None:
@@ -77,13 +78,14 @@ class MessageRules:
                 # Only what the policy asks for or has worked before. A host without GPUs loses no check of GPUs.
                 wanted = {"checkpoint"} if self.policy.checkpoint.enabled else set()
                 if lost := sorted((self._armed | wanted).intersection(event["parts"])):
-                    key, detail = (
-                        (token, "protection", *lost),
-                        f"{', '.join(lost)} on {self.node_id}: {event['reason']}",
-                    )
+                    key = (token, "protection", *lost)
+                    detail = f"{', '.join(lost)} on {self.node_id}: {event['reason']}"
                     self._ready.append(Message(key, "protection is off", detail, event, again_s=PROTECTION_AGAIN_S))
             case "run_finished":
-                title = "the run was stopped" if event.get("stopped") else f"the run has {event['outcome']}"
+                if event.get("stopped"):
+                    title = "the run was stopped"
+                else:
+                    title = f"the run has {event['outcome']}"
                 self._end((token, "end"), title, event["reason"], event)
 
     def add_wait(self, reason: str, generation: int, token: str, now_s: float) -> None:
@@ -93,7 +95,10 @@ class MessageRules:
             faults = [message.event for name, (_, message) in self._held.items() if name[0] == "fault"]
             self._explain(token, {None: generation, **{e.get("replica"): e["generation"] for e in faults}})
             name = "no_standby" if "standby" in reason else "waiting"
-            title = "no standby left, training waits" if name == "no_standby" else "training waits"
+            if name == "no_standby":
+                title = "no standby left, training waits"
+            else:
+                title = "training waits"
             event = self._event(name, now_s, generation=generation, reason=reason)
             message = Message(key=(token, name, "waits", generation), title=title, detail=reason, event=event)
             self._held["wait",] = now_s + STANDBY_HELD_S, message
@@ -112,7 +117,9 @@ class MessageRules:
             self._held["agents",] = now_s + STANDBY_HELD_S, message
 
     def _fault(self, event: EventFields, token: str) -> None:
-        kind, generation, replica = event["failure_class"], event["generation"], event.get("replica")
+        kind = event["failure_class"]
+        generation = event["generation"]
+        replica = event.get("replica")
         if kind == "store_lost" and not event["suspects"]:
             title = "store_lost, the agents that cannot reach the store end with exit code 75"
             self._end((), title, f"{self.node_id}: {event['detail']}", event)
@@ -124,11 +131,16 @@ class MessageRules:
             nodes = sorted({suspect["node_id"] for suspect in suspects})
             key = ("fault", token, replica, generation, kind, *nodes)
             message = Message(key, _title(kind, replica, "no recovery so far"), event["detail"], event)
-            held_s = LOSS_HELD_S if kind == "node_lost" and replica is not None else FAULT_HELD_S
+            if kind == "node_lost" and replica is not None:
+                held_s = LOSS_HELD_S
+            else:
+                held_s = FAULT_HELD_S
             self._held.setdefault(key, (event["time"] + held_s, message))
 
     def _plan(self, event: EventFields, token: str) -> None:
-        kind, action, parts = event["failure_class"], event["action"], event.get("replicas") or [event]
+        kind = event["failure_class"]
+        action = event["action"]
+        parts = event.get("replicas") or [event]
         self._explain(token, {part.get("replica"): part["from_generation"] for part in parts})
         self._held.pop(("wait",), None)
         if event.get("newcomers"):
@@ -146,7 +158,8 @@ class MessageRules:
             new = sorted(self._skipped - before)
             outcome = f"the run goes back and leaves out {steps_text(new)}" if new else "the steps are repeated"
             if replica is not None:  # they spread to all replicas, and each gets a plan
-                key, replica = (kind, event["trouble_step"], *sorted(self._skipped)), None
+                key = (kind, event["trouble_step"], *sorted(self._skipped))
+                replica = None
         self._ready.append(Message((token, *key), _title(kind, replica, outcome), event["reason"], event))
 
     def _end(self, key: tuple[object, ...], title: str, detail: str, event: EventFields) -> None:
@@ -166,4 +179,6 @@ class MessageRules:
 
 
 def _title(kind: str, replica: int | None, outcome: str) -> str:
-    return f"{kind}, {outcome}" if replica is None else f"{kind} in replica {replica}, {outcome}"
+    if replica is None:
+        return f"{kind}, {outcome}"
+    return f"{kind} in replica {replica}, {outcome}"

@@ -35,7 +35,10 @@ class WebhookNotifier:
     """
 
     def __init__(self, url: str, rules: MessageRules, store: Store, folder: str, *, look_s: float = LOOK_S) -> None:
-        self._url, self._rules, self._store, self._folder = url, rules, store, folder
+        self._url = url
+        self._rules = rules
+        self._store = store
+        self._folder = folder
         self._look_s = look_s
         self._inbox: queue.Queue[Callable[[], None]] = queue.Queue(MAX_QUEUED)
         self._outbox: queue.Queue[Claim | None] = queue.Queue()  # at most MAX_MESSAGES, see ``_hand_over``

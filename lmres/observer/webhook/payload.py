@@ -22,7 +22,8 @@ _HARMLESS = str.maketrans({"`": "'", "<": "‹", ">": "›", "@": "＠"})
 
 def payload(message: Message, url: str) -> dict[str, object]:
     """Return the body of the request."""
-    name, title = _plain(message.event["run_id"], MAX_NAME_CHARS), _plain(message.title, 2 * MAX_NAME_CHARS)
+    name = _plain(message.event["run_id"], MAX_NAME_CHARS)
+    title = _plain(message.title, 2 * MAX_NAME_CHARS)
     detail = _plain(message.detail, MAX_DETAIL_CHARS)
     text = f"lmres, run `{name}`: {title}\n```\n{detail}\n```"
     parts = urlsplit(url)

@@ -39,7 +39,8 @@ class HTTPTransport(CheckpointTransport[T]):
     def __init__(self, timeout: timedelta = timedelta(seconds=60), num_chunks: int = 0) -> None:
         if num_chunks > 1:
             log.warning("HTTPTransport does not use num_chunks: it sends a state over one connection")
-        self._timeout_s, self._token = timeout.total_seconds(), secrets.token_urlsafe(16)
+        self._timeout_s = timeout.total_seconds()
+        self._token = secrets.token_urlsafe(16)
         self._changed = threading.Condition()
         self._offer: tuple[int, transport.PackedObject] | None = None
         self._sending: set[socket.socket] = set()
@@ -135,7 +136,8 @@ class _Stream:
     """A link in one direction. Nothing confirms what is sent."""
 
     def __init__(self, file: io.BufferedIOBase, direction: str) -> None:
-        self._file, self._direction = file, direction
+        self._file = file
+        self._direction = direction
 
     def start(self, collective: str, *args: Any) -> None:
         left = memory_of(args[0][0])

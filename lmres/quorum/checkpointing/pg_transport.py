@@ -31,13 +31,17 @@ class PGTransport(CheckpointTransport[T]):
         device: torch.device | str = "cpu",
         state_dict: Callable[[], object] | None = None,
     ) -> None:
-        self.pg, self._timeout, self._device, self._own = pg, timeout, device, state_dict
+        self.pg = pg
+        self._timeout = timeout
+        self._device = device
+        self._own = state_dict
 
     def metadata(self) -> str:
         return "<n/a>"
 
     def send_checkpoint(self, dst_ranks: list[int], step: int, state_dict: T, timeout: timedelta) -> None:
-        packed, link = transport.pack((step, state_dict)), _Link(self.pg, timeout, self._timeout)
+        packed = transport.pack((step, state_dict))
+        link = _Link(self.pg, timeout, self._timeout)
         for rank in dst_ranks:
             transport.send(link, rank, packed)
 
@@ -45,7 +49,10 @@ class PGTransport(CheckpointTransport[T]):
         sent, state = transport.receive(_Link(self.pg, timeout, self._timeout), src_rank)
         if sent != step:
             raise RuntimeError(f"rank {src_rank} has sent the state of step {sent}, but step {step} was asked for")
-        own = dict(pytree.tree_leaves_with_path(self._own())) if self._own is not None else {}
+        if self._own is not None:
+            own = dict(pytree.tree_leaves_with_path(self._own()))
+        else:
+            own = {}
 
         def placed(path: object, found: object) -> object:
             if not isinstance(found, torch.Tensor):
@@ -64,7 +71,9 @@ class _Link:
     """A ``ByteLink`` over a process group, with a limit for the whole transfer and one for each part."""
 
     def __init__(self, pg: dist.ProcessGroup, whole: timedelta, part: timedelta | None) -> None:
-        self._pg, self._end_s, self._part = pg, time.monotonic() + whole.total_seconds(), part or whole
+        self._pg = pg
+        self._end_s = time.monotonic() + whole.total_seconds()
+        self._part = part or whole
 
     def start(self, collective: str, *args: object) -> dist.Work:
         return getattr(self._pg, collective)(*args)

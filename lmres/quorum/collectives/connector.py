@@ -84,8 +84,10 @@ class WaitDeadline:
     is over, ``reason`` has the text of the TimeoutError; ``changed`` guards it."""
 
     def __init__(self, changed: threading.Condition, cut: Callable[[], None]) -> None:
-        self._changed, self._cut = changed, cut
-        self.reason, self._spares = "", False
+        self._changed = changed
+        self._cut = cut
+        self.reason = ""
+        self._spares = False
 
     def spare(self, is_transferring: bool) -> None:
         """Cut nothing while results or a state are on their way, which has time limits of its own."""
@@ -134,12 +136,19 @@ class Connector:
     def __init__(
         self, member: LaneMember, membership: Membership, rules: ReplicaRules, open_store: Callable[[str], RunStore]
     ) -> None:
-        self._member, self.membership, self.rules = member, membership, rules
-        self.open_store, self.threads = open_store, ReplicaThreads()
+        self._member = member
+        self.membership = membership
+        self.rules = rules
+        self.open_store = open_store
+        self.threads = ReplicaThreads()
         self.now = self.met = self.newest = _alone(membership.me)
         self.deadline = WaitDeadline(self.threads.changed, lambda: self.met.cut())  # noqa: PLW0108
-        self.seen = self._awaited = self._returns_left = 0
-        self.is_last = self.is_out = self.is_expected = False
+        self.seen = 0
+        self._awaited = 0
+        self._returns_left = 0
+        self.is_last = False
+        self.is_out = False
+        self.is_expected = False
         self._has_left = False
         """Whether another rank of this replica has ended the program, and the replica is no member any more."""
         self._passed: list[ConnectedEpoch] = []
@@ -155,7 +164,9 @@ class Connector:
     def least(self) -> int:
         """The number of members that an epoch needs to be connected."""
         state = self._member.state
-        return state.least if isinstance(state, Entering) and state.least else self.rules.least
+        if isinstance(state, Entering) and state.least:
+            return state.least
+        return self.rules.least
 
     def start(self, after: int) -> None:
         """Follow the epochs that are newer than ``after``."""
@@ -185,7 +196,8 @@ class Connector:
         """Wait, at most so long, until the ranks have agreed on the step at which they enter the newest epoch."""
 
         def is_settled() -> bool:
-            newest, is_known = self.newest, self.seen <= max(self._awaited, self.met.epoch.number)
+            newest = self.newest
+            is_known = self.seen <= max(self._awaited, self.met.epoch.number)
             if is_known or self.is_last or self.is_out or self.deadline.reason:
                 return True
             return newest.epoch.number >= self.seen and newest.entry is not None and newest.entry.is_settled
@@ -258,7 +270,8 @@ class Connector:
 
     def note_taking_part(self, step: int) -> None:
         """Note that the members of ``met`` train on from this step. The first of them writes that to the store."""
-        self._returns_left, self._deserted = RETURNS if self.rules.may_return else 0, None
+        self._returns_left = RETURNS if self.rules.may_return else 0
+        self._deserted = None
         if self.met.control.rank == self.met.present[0]:
             members = [self.met.epoch.members[i].heartbeat(self.membership.rank) for i in self.met.present]
             self.threads.start(functools.partial(self.membership.note_holders, members, step), "lmres-holders")
@@ -291,7 +304,8 @@ class Connector:
         """Return a new group of these members of an epoch, which are given by their index. Raises GroupBroken.
 
         A thread connects it, because that blocks if a member dies meanwhile."""
-        rank, size = members.index(now.control.rank), len(members)
+        rank = members.index(now.control.rank)
+        size = len(members)
         made: list[GlooGroup | Exception] = []
 
         def work() -> None:

@@ -54,7 +54,9 @@ class SizeHistory:
 
     def is_unusual(self, size: int) -> bool:
         """Note the size of the next unit, and return whether it needs a barrier."""
-        pair, self._last, self._units = (self._last, size), size, self._units + 1
+        pair = (self._last, size)
+        self._last = size
+        self._units = self._units + 1
         is_new = pair not in self._pairs
         if is_new and len(self._pairs) < _MAX_PAIRS:
             self._pairs.add(pair)
@@ -70,7 +72,9 @@ class LanePosition(msgspec.Struct, frozen=True):
     def fits(self, other: LanePosition) -> bool:
         """Return whether one program can come to both positions."""
         leads = {mine > theirs for mine, theirs in zip_longest(self.begun, other.begun, fillvalue=0) if mine != theirs}
-        return len(leads) == 1 if leads else len({self.waits_in, other.waits_in} - {""}) < 2
+        if leads:
+            return len(leads) == 1
+        return len({self.waits_in, other.waits_in} - {""}) < 2
 
 
 _DECODER = msgspec.json.Decoder(LanePosition)
@@ -86,7 +90,9 @@ def deviation(positions: Mapping[int, LanePosition], rank: int) -> str:
     text = f"rank {rank} calls other collectives than the rest: it waits in {mine}, but rank {others} in {theirs}"
     if mine.startswith(_GRADIENTS) != theirs.startswith(_GRADIENTS):
         text += " (ranks with different numbers of batches need DDP's join())"
-    return text if 2 * count > len(positions) else f"{text}; {NO_MAJORITY}"
+    if 2 * count > len(positions):
+        return text
+    return f"{text}; {NO_MAJORITY}"
 
 
 class DesyncWatch:
@@ -94,7 +100,9 @@ class DesyncWatch:
     groups. ``end`` ends this process with a reason."""
 
     def __init__(self, replicas: Replicas, store: RunStore, end: Callable[[str], None]) -> None:
-        self._replicas, self._store, self._end = replicas, store, end
+        self._replicas = replicas
+        self._store = store
+        self._end = end
         store.set_timeout(timedelta(seconds=1))
         self._place: object = None
         self._due_s = 0.0
@@ -108,26 +116,33 @@ class DesyncWatch:
 
     def look(self) -> None:
         """Compare the positions if the wait for other replicas is long. Call it again and again during that wait."""
-        replicas, now_s = self._replicas, time.monotonic()
+        replicas = self._replicas
+        now_s = time.monotonic()
         is_program = threading.current_thread() is threading.main_thread() or program_group.in_backward()
         if not is_program or len(replicas.slots) < 2:
             return
         place = replicas.epoch, [(units.begun, units.finished) for units in replicas.units]
         if place != self._place:
-            self._place, self._due_s, self._is_written = place, now_s + TURN_S, False
+            self._place = place
+            self._due_s = now_s + TURN_S
+            self._is_written = False
         elif now_s >= self._due_s:
             self._due_s = now_s + TURN_S
             with contextlib.suppress(RuntimeError):  # a member does not wait, or the store is lost
                 self._compare()
 
     def _compare(self) -> None:
-        replicas, store, mine = self._replicas, self._store, self._position()
+        replicas = self._replicas
+        store = self._store
+        mine = self._position()
         if mine.waits_in.startswith("monitored_barrier"):  # its timeout ends the wait, and the program may rely on that
             return
         size = replicas.ranks.size
-        lane, rank = [slot * size + replicas.rank for slot in replicas.slots], replicas.slot * size + replicas.rank
+        lane = [slot * size + replicas.rank for slot in replicas.slots]
+        rank = replicas.slot * size + replicas.rank
         keys = [f"{replicas.epoch}/position/{each}" for each in lane]
-        own, following = keys[lane.index(rank)], keys[(lane.index(rank) + 1) % len(lane)]
+        own = keys[lane.index(rank)]
+        following = keys[(lane.index(rank) + 1) % len(lane)]
         if not self._is_written:
             store.set(own, msgspec.json.encode(mine))
             self._is_written = True

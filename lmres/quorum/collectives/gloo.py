@@ -114,7 +114,8 @@ class GlooGroup:
     """Whether the group is cut as soon as a member has left. If not, only when that makes a collective fail."""
 
     def __init__(self, store: dist.Store, rank: int, size: int, connect_s: float = 30.0) -> None:
-        self.rank, self.size = rank, size
+        self.rank = rank
+        self.size = size
         # gloo waits for a connection five times as long as its timeout.
         thread = threading.current_thread()
         _connecting[thread] = store, rank, size
@@ -124,14 +125,16 @@ class GlooGroup:
             del _connecting[thread]
         self._group.set_timeout(FOREVER)
         self._cut = threading.Event()
-        self._is_being_cut = self._is_left_behind = False
+        self._is_being_cut = False
+        self._is_left_behind = False
         self._told_s = time.monotonic()
         self._running: list[dist.Work] = []
         self._unconfirmed = NO_LIMIT
         published = store.multi_get([f"0/{i}" for i in range(size)]) if size > 1 else []
         self._connections = _connections({_address(each) for each in published})
         self._inodes = {os.fstat(each.fileno()).st_ino for each in self._connections}
-        self._closings, self._polling = select.poll(), threading.Lock()
+        self._closings = select.poll()
+        self._polling = threading.Lock()
         for each in self._connections:
             each.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, round(_LINK_S * 1000))
             self._closings.register(each, select.POLLRDHUP)
@@ -179,7 +182,9 @@ class GlooGroup:
             if not self.is_broken:
                 raise
             raise GroupBroken(str(error)) from error
-        return _InThread(work) if collective in ("send", "recv") else work
+        if collective in ("send", "recv"):
+            return _InThread(work)
+        return work
 
     def leave(self) -> None:
         """End the group. Afterwards nothing writes to the tensors of its collectives."""

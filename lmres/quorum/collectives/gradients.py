@@ -49,11 +49,13 @@ class GradientGroup(ProgramGroup):
         self._elements = 0
         """The size of all buckets. 0 if ``_fill`` can not fill them: then each is a unit, and is copied first."""
         self._elements_left = 0
-        self._last_weight = self._kept_weight = 1.0
+        self._last_weight = 1.0
+        self._kept_weight = 1.0
 
     def serve(self, ddp: DistributedDataParallel) -> None:
         """Reduce the gradients of this module, which is complete now."""
-        self.ddp, self.keeps_own = ddp, self.replicas.rules.trains_alone
+        self.ddp = ddp
+        self.keeps_own = self.replicas.rules.trains_alone
         trained, are_sparse = ddp._build_params_for_reducer()
         # A bucket must hold each gradient with the parameter's own type and strides.
         are_plain = (torch.empty_like(p, device="meta").stride() == p.stride() and not p.is_complex() for p in trained)
@@ -70,17 +72,24 @@ class GradientGroup(ProgramGroup):
         if self._first_backward == torch._C._current_graph_task_id():  # there the reducer waits for each bucket at once
             return super().allreduce(tensors, opts)
         if not self._reductions:
-            self._buckets, self._layout, self._elements_left = 0, [], self._elements
+            self._buckets = 0
+            self._layout = []
+            self._elements_left = self._elements
         (tensor,) = tensors
         if tensor.is_floating_point():
-            is_view, scale = self.ddp.gradient_as_bucket_view, self._missing
-            restore = restorer(tensor) if is_view else functools.partial(self._fill, tensor, self._buckets)
+            is_view = self.ddp.gradient_as_bucket_view
+            scale = self._missing
+            if is_view:
+                restore = restorer(tensor)
+            else:
+                restore = functools.partial(self._fill, tensor, self._buckets)
             self._buckets += 1
             self._elements_left -= tensor.numel()
             if self._elements_left <= 0:
                 torch.autograd.Variable._execution_engine.queue_callback(self._reductions.finish)
         else:  # the map of used parameters
-            restore, scale = restorer(tensor), lambda living: 1.0
+            restore = restorer(tensor)
+            scale = lambda living: 1.0
         answer = LaterWork(tensors)
         return self._reductions.start(
             Reduction(tensor=tensor, options=opts, restore=restore, scale=scale, answer=answer, value=tensors)
@@ -125,7 +134,9 @@ class _WithoutZeros(TorchDispatchMode):  # type: ignore[misc]
         args: tuple[object, ...] = (),
         kwargs: dict[str, object] | None = None,
     ) -> object:
-        return args[0] if function is torch.ops.aten.zeros_like.default else function(*args, **(kwargs or {}))
+        if function is torch.ops.aten.zeros_like.default:
+            return args[0]
+        return function(*args, **(kwargs or {}))
 
 
 def make_refillable(module: torch.nn.Module, settings: dict[str, object]) -> None:

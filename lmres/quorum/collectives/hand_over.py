@@ -67,8 +67,11 @@ class HandOver:
     """
 
     def __init__(self, connector: Connector, secret: Secret | None) -> None:
-        self.secret, self.patience_s = secret, 0.0
-        self._connector, self._membership, self._threads = connector, connector.membership, connector.threads
+        self.secret = secret
+        self.patience_s = 0.0
+        self._connector = connector
+        self._membership = connector.membership
+        self._threads = connector.threads
         self._least_s = self._limit_s = connector.rules.state_s
         self._holders: set[str] = set()
         """The other incarnations that have the state, in the present meeting."""
@@ -107,7 +110,8 @@ class HandOver:
 
     def _receive(self, now: ConnectedEpoch, agreed: Agreement, carrier: Carrier | None, request: Entering) -> object:
         assert agreed.sender is not None
-        control, deadline = now.control, self._connector.deadline
+        control = now.control
+        deadline = self._connector.deadline
         what = "" if control.rank in agreed.far else "the state"
         self.patience_s = 2 * self._limit_s
         # The program's own timeout may end the wait for the sender, but not a transfer to another newcomer.
@@ -122,7 +126,8 @@ class HandOver:
 
     def _give(self, now: ConnectedEpoch, agreed: Agreement, program: ReplicatedProgram, own: Entering | None) -> None:
         """Send the newcomers what they need, the complete states first."""
-        control, stored = now.control, own.stored if own is not None else None
+        control = now.control
+        stored = own.stored if own is not None else None
         for i in (*agreed.receivers, *agreed.far):
             with self._serving(now, i):
                 began_s = time.monotonic()
@@ -141,7 +146,9 @@ class HandOver:
     def or_leaving(self, now: ConnectedEpoch, what: str, more_s: float = 0.0) -> Iterator[TimeLimit]:
         """Let the others go on without this member if the block, which calls the program, does not end in time.
         ``more_s``: for a transfer, as long as no member has left the meeting."""
-        limit, after_cut, has_ended = TimeLimit(self._limit_s + more_s), TimeLimit(self._limit_s), threading.Event()
+        limit = TimeLimit(self._limit_s + more_s)
+        after_cut = TimeLimit(self._limit_s)
+        has_ended = threading.Event()
 
         def watch() -> None:
             while not has_ended.wait(TURN_S) and not self._threads.leaving.is_set():

@@ -157,7 +157,10 @@ class BarrierMonitor:
             return BarrierTimeout(
                 f"Rank {self._rank} successfully reached monitoredBarrier, but a rank of the group was too late"
             )
-        late = f"Ranks {', '.join(map(str, missing))}" if self._names_all_ranks else f"Rank {missing[0]}"
+        if self._names_all_ranks:
+            late = f"Ranks {', '.join(map(str, missing))}"
+        else:
+            late = f"Rank {missing[0]}"
         timeout_ms = self._timeout // timedelta(milliseconds=1)
         return BarrierTimeout(f"[Rank {self._rank}]: {late} failed to pass monitoredBarrier in {timeout_ms} ms")
 

@@ -75,7 +75,8 @@ class Communicator:
 
     def __init__(self, store: dist.Store, rank: int, size: int, device: torch.device) -> None:
         options = dist.ProcessGroupNCCL.Options()
-        options._timeout, options.config.blocking = FOREVER, 0
+        options._timeout = FOREVER
+        options.config.blocking = 0
         with _only_reporting():
             self._group = dist.ProcessGroupNCCL(store, rank, size, options)
         self._stream = torch.cuda.Stream(device)
@@ -136,7 +137,9 @@ class NcclGroup(DeviceGroup):
         in_thread: Callable[[Callable[[], None], str], None] = _in_daemon,
     ) -> None:
         super().__init__(store, rank, size, connect_s)
-        self._store, self._use, self._in_thread = dist.PrefixStore("nccl", store), use, in_thread
+        self._store = dist.PrefixStore("nccl", store)
+        self._use = use
+        self._in_thread = in_thread
         self._device: torch.device | None = None
         self._communicator: Communicator | None = None
         self._launching = threading.Lock()
@@ -146,7 +149,10 @@ class NcclGroup(DeviceGroup):
         """A barrier that ends when all members have launched the kernels of the present ``wait``."""
 
     def start(self, collective: str, *args: Any) -> dist.Work:
-        communicator = self._communicator_for(args[0]) if collective == "allreduce" else None
+        if collective == "allreduce":
+            communicator = self._communicator_for(args[0])
+        else:
+            communicator = None
         if communicator is None:
             return super().start(collective, *args)
         (tensor,), options = args
@@ -215,7 +221,9 @@ class NcclGroup(DeviceGroup):
         if self._device is None:
             self._device = tensors[0].device
             self._communicator = self._open(self._device)
-        return self._communicator if tensors[0].device == self._device else None
+        if tensors[0].device == self._device:
+            return self._communicator
+        return None
 
     def _open(self, device: torch.device) -> Communicator | None:
         """Return a connected communicator, None if a member can not create one. Raises GroupBroken."""

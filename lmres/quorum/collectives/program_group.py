@@ -71,12 +71,15 @@ class FirstResults:
     """
 
     def __init__(self, store: RunStore, rank: int, ranks: int, *, is_new: bool) -> None:
-        self._store, self._folder = store, f"first/{rank % ranks}"
-        self._is_new, self._writes = is_new, rank < ranks and not is_new
+        self._store = store
+        self._folder = f"first/{rank % ranks}"
+        self._is_new = is_new
+        self._writes = rank < ranks and not is_new
 
     def end(self) -> None:
         """Neither read nor write from now on, because the set-up is over."""
-        self._is_new = self._writes = False
+        self._is_new = False
+        self._writes = False
 
     def take(self, group: int, unit: int, tensors: Sequence[torch.Tensor]) -> bool:
         """Fill the tensors with the result that the others got. Return False if it is not known."""
@@ -104,7 +107,10 @@ class FirstResults:
 def _is_needed(tensors: Sequence[torch.Tensor]) -> bool:
     if any(tensor.is_sparse for tensor in tensors):
         return False
-    most = MAX_OBJECT_BYTES if all(tensor.dtype == torch.uint8 for tensor in tensors) else MAX_TENSOR_BYTES
+    if all(tensor.dtype == torch.uint8 for tensor in tensors):
+        most = MAX_OBJECT_BYTES
+    else:
+        most = MAX_TENSOR_BYTES
     size: int = sum(tensor.nbytes for tensor in tensors)
     return 0 < size <= most
 
@@ -138,7 +144,8 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         **settings: object,
     ) -> None:
         super().__init__(rank, size)
-        self._rank, self._size = rank, size
+        self._rank = rank
+        self._size = size
         if replicas is not None:
             self.replicas = replicas
         self._slots = self.replicas.rules.size
@@ -161,7 +168,8 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
     def serve_all(replicas: Replicas, first_results: FirstResults, before_unit: BeforeUnit | None) -> None:
         """Prepare the groups that torch creates from now on. ``before_unit`` is called with the group and the written
         tensors before a collective starts (``desync.py``)."""
-        ProgramGroup.replicas, ProgramGroup._first_results = replicas, first_results
+        ProgramGroup.replicas = replicas
+        ProgramGroup._first_results = first_results
         ProgramGroup._before_unit = before_unit
 
     @staticmethod
@@ -172,7 +180,8 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
 
     def _join_places(self, store: dist.Store | None) -> GlooGroup | None:
         """Return a group of the ranks that this one has in this replica, None if it has only one."""
-        local, places = self.replicas.ranks.group, self._size // self._slots
+        local = self.replicas.ranks.group
+        places = self._size // self._slots
         if local is None or places == 1:
             return None
         if places == local.size and not self._is_of_nccl:
@@ -222,7 +231,8 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
                 with writable(tensor) as memory:
                     memory.mul_(self._slots)  # the sum if all replicas had this gradient
             return done(tensors)
-        mine, attempts = [HostCopy(t) for t in tensors], itertools.count()
+        mine = [HostCopy(t) for t in tensors]
+        attempts = itertools.count()
 
         def attempt(group: GlooGroup) -> None:
             is_of_living = any(opts.reduceOp == each for each in _LIVING_ONLY)  # ``in`` never finds a reduceOp
@@ -256,7 +266,10 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
                 output.copy_(living[player])
 
         self._run(attempt, [of_slots])
-        of_ranks = [of_slots] if self._local is None else [torch.empty_like(of_slots) for _ in range(self._ranks)]
+        if self._local is None:
+            of_ranks = [of_slots]
+        else:
+            of_ranks = [torch.empty_like(of_slots) for _ in range(self._ranks)]
         self._in_replica("allgather", [of_ranks], [of_slots])
         for i, output in enumerate(outputs[0]):
             overwrite(output, of_ranks[i % self._ranks][i // self._ranks])
@@ -272,7 +285,8 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         return done(outputs)
 
     # The names differ between the versions of torch.
-    all_gather_single, allgather_into_tensor_coalesced = _allgather_base, all_gather_single_coalesced
+    all_gather_single = _allgather_base
+    allgather_into_tensor_coalesced = all_gather_single_coalesced
 
     def broadcast(self, tensors: Tensors, opts: dist.BroadcastOptions) -> Work:
         slot, rank = divmod(opts.rootRank, self._ranks)
@@ -295,7 +309,10 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
     def scatter(self, outputs: Tensors, inputs: list[Tensors], opts: dist.ScatterOptions) -> Work:
         """Send all parts to all ranks, so that any replica can hand on the result."""
         (own,) = outputs
-        parts = torch.stack(inputs[0]) if inputs else own.new_zeros((self.size(), *own.shape))
+        if inputs:
+            parts = torch.stack(inputs[0])
+        else:
+            parts = own.new_zeros((self.size(), *own.shape))
         options = dist.BroadcastOptions()
         options.rootRank = opts.rootRank
         self.broadcast([parts], options)
@@ -309,7 +326,10 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         return done(tensors)
 
     def gather(self, outputs: list[Tensors], inputs: Tensors, opts: dist.GatherOptions) -> Work:
-        places = outputs if outputs else [[torch.empty_like(inputs[0]) for _ in range(self.size())]]
+        if outputs:
+            places = outputs
+        else:
+            places = [[torch.empty_like(inputs[0]) for _ in range(self.size())]]
         return self.allgather(places, inputs)
 
     def gather_single(self, output: torch.Tensor, own: torch.Tensor, opts: dist.GatherOptions) -> Work:
@@ -366,7 +386,8 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         self, attempt: Callable[[GlooGroup], None], writes: Tensors, before_attempt: Callable[[], None] | None = None
     ) -> None:
         """Run one unit. ``before_attempt`` is called before anything that waits for another replica."""
-        units, first = self.units, self._first_results
+        units = self.units
+        first = self._first_results
         units.begin(writes)
         if first is not None and first.take(units.group, units.begun, writes):
             units.continue_after(units.begun)

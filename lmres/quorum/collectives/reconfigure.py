@@ -12,7 +12,8 @@ from lmres.quorum.collectives.gloo import GlooGroup
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.rendezvous.protocol.records import Epoch
 
-_FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.001, 0.05
+_FIRST_PAUSE_S = 0.001
+_LONGEST_PAUSE_S = 0.05
 
 
 class EntryAgreement:
@@ -33,8 +34,11 @@ class EntryAgreement:
     def __init__(
         self, store: RunStore, ranks: int, changed: threading.Condition, step: Callable[[], int | None], every: int = 1
     ) -> None:
-        self._store, self._ranks = store, ranks
-        self._changed, self._step, self._every = changed, step, every
+        self._store = store
+        self._ranks = ranks
+        self._changed = changed
+        self._step = step
+        self._every = every
         self._promised = -1
         self._is_agreed = False
 
@@ -55,7 +59,8 @@ class EntryAgreement:
                 raise
 
     def _attempt(self, key: str, ahead: int) -> bool:
-        store, wanted = self._store, self._proposed(f"{key}step", ahead)
+        store = self._store
+        wanted = self._proposed(f"{key}step", ahead)
         with self._changed:
             step = self._step()
             is_late = step is not None and step >= wanted
@@ -148,7 +153,8 @@ class ConnectedEpoch:
 
     def settle(self, present: tuple[int, ...]) -> None:
         """Note which members take part, as all have agreed."""
-        self.present, self.takes_part = present, self.control.rank in present
+        self.present = present
+        self.takes_part = self.control.rank in present
 
     def close_entry(self) -> None:
         if self.entry is not None:

@@ -25,7 +25,9 @@ _LARGEST = 127
 
 def local_part(parameter: torch.Tensor) -> torch.Tensor:
     """Return the memory of a parameter, of the local shard if it is a DTensor."""
-    return parameter.to_local().detach() if hasattr(parameter, "to_local") else parameter.detach()
+    if hasattr(parameter, "to_local"):
+        return parameter.to_local().detach()
+    return parameter.detach()
 
 
 def sharded_like(parameter: torch.Tensor, shard: torch.Tensor) -> torch.Tensor:
@@ -49,7 +51,8 @@ class QuantizedSum:
     """
 
     def __init__(self, tensor: torch.Tensor, group: GlooGroup) -> None:
-        self._tensor, self._group = tensor, group
+        self._tensor = tensor
+        self._group = group
         numbers = tensor.detach().reshape(-1)
         sent = _quantized(F.pad(numbers, (0, -len(numbers) % (BLOCK * group.size))).view(-1, BLOCK))
         self._blocks = torch.empty_like(sent)
@@ -108,7 +111,9 @@ class Reductions:
     they join too."""
 
     def __init__(self, replicas: Replicas, units: Units, *, within: GlooGroup | None = None) -> None:
-        self._replicas, self.units, self._within = replicas, units, within
+        self._replicas = replicas
+        self.units = units
+        self._within = within
         self._open: list[Reduction] = []
 
     def __bool__(self) -> bool:

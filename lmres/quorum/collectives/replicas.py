@@ -67,7 +67,8 @@ log = logging.getLogger("lmres")
 
 STAND_IN_S = 1.0
 """How long the program may take to enter a new epoch by itself, once the last one is over."""
-SAY_AFTER_S, SAY_EVERY_S = 5.0, 60.0
+SAY_AFTER_S = 5.0
+SAY_EVERY_S = 60.0
 _REFUSAL = "refusal"
 _MAXIMUM = reducing(dist.ReduceOp.MAX)
 
@@ -77,8 +78,10 @@ class OwnRanks:
     enters a newer epoch if a member has left the current one."""
 
     def __init__(self, group: GlooGroup | None, presence: ProgramPresence, meet_if_over: Callable[[], None]) -> None:
-        self.group, self.size = group, 1 if group is None else group.size
-        self._presence, self._meet_if_over = presence, meet_if_over
+        self.group = group
+        self.size = 1 if group is None else group.size
+        self._presence = presence
+        self._meet_if_over = meet_if_over
 
     def run(self, collective: str, *calls: tuple[object, ...], group: GlooGroup | None = None) -> None:
         """Run collectives of the ranks of this replica, or those in ``group``, one for each of ``calls``, which are the
@@ -150,11 +153,16 @@ class Replicas:
         secret: Secret | None = None,
         heartbeat: Heartbeat | None = None,
     ) -> None:
-        self.membership, self.rules, self._heartbeat = membership, rules, heartbeat
+        self.membership = membership
+        self.rules = rules
+        self._heartbeat = heartbeat
         self.rank = membership.rank
         self.state: ReplicaState = Alone()
-        self.step, self.compares_every = 0, 1
-        self.can_give = self.is_late = self._is_meeting = False
+        self.step = 0
+        self.compares_every = 1
+        self.can_give = False
+        self.is_late = False
+        self._is_meeting = False
         self._has_met_skipping = False
         self.units: list[Units] = []
         self.contributors = Contributors()
@@ -229,7 +237,8 @@ class Replicas:
     def come_back(self, step: int) -> object:
         """Meet the others as ``enter`` does, after ``skip_step`` or a TimeoutError. ``step``: of the state here."""
         with self.presence:
-            self.step, self.can_give = step, True
+            self.step = step
+            self.can_give = True
             if isinstance(self.state, Skipping) and self.connector.seen <= self.connector.met.epoch.number:
                 self.membership.renew(self.connector.seen)
             received = self.meet()
@@ -243,7 +252,8 @@ class Replicas:
             self.step = step
             self._become(request)
             with self.threads.changed:
-                after, self.connector.is_expected = self.connector.met.epoch.number, True
+                after = self.connector.met.epoch.number
+                self.connector.is_expected = True
             # Some ranks have passed an epoch that others have not seen.
             (after,) = self.ranks.max_of(after, meets=False)
             self.membership.renew(after)
@@ -370,7 +380,9 @@ class Replicas:
         """Enter a new epoch if all do that now. Call it when ``step`` steps are over, before anything changes the
         state."""
         with self.threads.changed:
-            self.step, met, newest = step, self.connector.met, self.connector.newest
+            self.step = step
+            met = self.connector.met
+            newest = self.connector.newest
         entry = newest.entry if newest is not met else None
         is_due = entry is not None and entry.is_after(step)
         if entry is not None and entry.forget_if_missed(step):  # else a newcomer would wait there for ever
@@ -390,7 +402,8 @@ class Replicas:
         """Wait between two steps while fewer than ``ReplicaRules.least`` replicas take part."""
         with self.presence:
             while self.rules.least > 1 and not step % self.rules.enters_every:
-                connector, is_skipping = self.connector, isinstance(self.state, Skipping)
+                connector = self.connector
+                is_skipping = isinstance(self.state, Skipping)
                 are_few = connector.now.takes_part and len(self.slots) < self.rules.least and not connector.is_last
                 # One rank may know of a death before another.
                 waits, skips, some_are_enough, some_are_lost = self.ranks.max_of(
@@ -449,7 +462,9 @@ class Replicas:
 
     def training_step(self) -> int | None:
         """Return the number of steps, None if this process does not train now."""
-        return None if self._is_meeting or self.is_new else self.step
+        if self._is_meeting or self.is_new:
+            return None
+        return self.step
 
     def on_connected(self, met: ConnectedEpoch) -> None:
         """Handle a newly connected epoch. ``met``: the one that this process has entered last."""
@@ -470,7 +485,10 @@ class Replicas:
                     continue
                 if self.is_new:
                     if self.connector.pass_newest():  # the others enter that epoch without this newcomer
-                        holds = HeldState.SKIPPING if isinstance(self.state, Skipping) else HeldState.AWAY
+                        if isinstance(self.state, Skipping):
+                            holds = HeldState.SKIPPING
+                        else:
+                            holds = HeldState.AWAY
                         with contextlib.suppress(GroupBroken):
                             self.connector.met.control.gather(replace(self._progress(), holds=holds).as_row())
                 elif isinstance(self.state, Training) and self.ranks.size > 1:
@@ -534,7 +552,8 @@ class Replicas:
             if self.is_new and self.ranks.group is not None:
                 step = meeting.source.step if meeting.source is not None else -1
                 rows = self.ranks.group.gather([after, meeting.has_joined, step])
-                are_alike, after = all(row == rows[0] for row in rows), max(row[0] for row in rows)
+                are_alike = all(row == rows[0] for row in rows)
+                after = max(row[0] for row in rows)
             if meeting.has_joined and are_alike:
                 return meeting
 
@@ -555,7 +574,8 @@ class Replicas:
 
     def _meet_in(self, now: ConnectedEpoch) -> _Meeting:
         """Exchange the progress of all members, and do what follows from it. Raises GroupBroken."""
-        state, rank = self.state, now.control.rank
+        state = self.state
+        rank = now.control.rank
         remind = None
         if isinstance(state, Entering):
             if state.holds is not HeldState.ALIKE:
@@ -581,7 +601,8 @@ class Replicas:
         )
 
     def _progress(self) -> MemberProgress:
-        state, (batches, missed) = self.state, self._participation.counts(self.step)
+        state = self.state
+        (batches, missed) = self._participation.counts(self.step)
         mine = MemberProgress(
             holds=HeldState.TRAINED,
             can_give=self.can_give,
@@ -625,13 +646,16 @@ class Replicas:
 
     def _continue_from(self, source: MemberProgress | None) -> None:
         """Take part in the epoch that was met, with the state of ``source``, or else with the one here."""
-        met, before = self.connector.met, self.state
+        met = self.connector.met
+        before = self.state
         if source is not None:
             self.step, self.is_late = source.step, source.holds is HeldState.TRAINED
             self._become(Restoring(source))
             if not (isinstance(before, Entering) and before.is_in_loop):
                 self.take_part()
-            step, batches, missed = source.step, source.batches, source.missed
+            step = source.step
+            batches = source.batches
+            missed = source.missed
         else:
             returned = [slot for slot in met.slots if slot not in self.slots]
             self.connector.use_met()
@@ -656,7 +680,8 @@ class _Reminder:
     """Logs a warning when it is still called after ``SAY_AFTER_S``, and again after each ``SAY_EVERY_S``."""
 
     def __init__(self, text: Callable[[], str]) -> None:
-        self._text, self._due_s = text, time.monotonic() + SAY_AFTER_S
+        self._text = text
+        self._due_s = time.monotonic() + SAY_AFTER_S
 
     def __call__(self) -> None:
         if time.monotonic() > self._due_s:

@@ -25,7 +25,9 @@ class RunStore(dist.Store):  # type: ignore[misc]
 
     def __init__(self, store: Store, prefix: str, wait_s: float = 300.0) -> None:
         super().__init__()
-        self._store, self._prefix, self._wait_s = store, prefix, wait_s
+        self._store = store
+        self._prefix = prefix
+        self._wait_s = wait_s
         self.is_closed = False
 
     def close(self) -> None:
@@ -123,4 +125,6 @@ def _ask(request: Callable[..., _T], timeout_ms: int, *, may_repeat: bool = True
 
 def _text(value: bytes | str) -> str:
     """Return a value as the run's store keeps it: each byte is one character."""
-    return value if isinstance(value, str) else bytes(value).decode("latin-1")
+    if isinstance(value, str):
+        return value
+    return bytes(value).decode("latin-1")

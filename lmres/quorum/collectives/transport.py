@@ -85,9 +85,13 @@ class _Packer(pickle.Pickler):
 
     def persistent_id(self, found: object) -> int | None:
         if isinstance(found, JoinedTensors):
-            tensors, shape, dtype = found.tensors, (sum(each.nbytes for each in found.tensors),), torch.uint8
+            tensors = found.tensors
+            shape = (sum(each.nbytes for each in found.tensors),)
+            dtype = torch.uint8
         elif isinstance(found, torch.Tensor) and type(found) in _PLAIN and not found.is_sparse:
-            tensors, shape, dtype = [found], tuple(found.shape), found.dtype
+            tensors = [found]
+            shape = tuple(found.shape)
+            dtype = found.dtype
         else:  # torch pickles a sparse tensor as two dense ones
             return None
         if id(found) not in self._known:
@@ -134,7 +138,9 @@ def _blocks(pieces: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
 
 
 def _digest(secret: Secret | None, header: bytes) -> bytes:
-    return b"" if secret is None else secret.digest(b"parcel", header)
+    if secret is None:
+        return b""
+    return secret.digest(b"parcel", header)
 
 
 def allocate(size: int) -> torch.Tensor:
@@ -176,7 +182,10 @@ def send(group: ByteLink, receiver: int, payload: object, secret: Secret | None 
         header = _digest(secret, header) + header
         first = torch.tensor([len(header)], device="cpu"), torch.frombuffer(bytearray(header), dtype=torch.uint8)
         for block in (*([each] for each in first), *blocks):
-            joined = block[0] if len(block) == 1 else torch.cat([piece.cpu() for piece in block])
+            if len(block) == 1:
+                joined = block[0]
+            else:
+                joined = torch.cat([piece.cpu() for piece in block])
             _wait(group, group.start("send", [joined.cpu()], receiver, 0), PART_S)
         receipt = torch.zeros(1, device="cpu")  # sent data may still be on its way
         _wait(group, group.start("recv", [receipt], receiver, 0), PART_S)
@@ -205,7 +214,8 @@ def receive(
 
     length = int(transfer("recv", torch.zeros(1, dtype=torch.int64, device="cpu"), within_s))
     header = as_bytes(transfer("recv", torch.empty(length, dtype=torch.uint8, device="cpu")))
-    digest, header = header[: len(_digest(secret, b""))], header[len(_digest(secret, b"")) :]
+    digest = header[: len(_digest(secret, b""))]
+    header = header[len(_digest(secret, b"")) :]
     if not hmac.compare_digest(digest, _digest(secret, header)):
         raise NotTrusted("a state was sent by a process that does not know the secret of this run (secret_file)")
     body, places, sizes = unpickling.loads(header)

@@ -100,8 +100,10 @@ class Units:
 
     def __init__(self, replicas: UnitOwner, group: int, call_site: str = "") -> None:
         self._replicas = replicas
-        self.group, self.call_site = group, call_site
-        self.begun = self.finished = 0
+        self.group = group
+        self.call_site = call_site
+        self.begun = 0
+        self.finished = 0
         self.writes: list[torch.Tensor] = []
         self._kept: list[HostCopy] = []
 

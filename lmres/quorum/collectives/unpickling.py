@@ -161,7 +161,8 @@ class _Unpickler(pickle._Unpickler):
     # -- calls ---------------------------------------------------------------------------------------------------------
 
     def load_reduce(self) -> None:
-        args, function = self._arguments(), self.stack.pop()
+        args = self._arguments()
+        function = self.stack.pop()
         if type(function) is _Name:
             self.stack.append(self._reduced(function, args))
             return
@@ -217,7 +218,8 @@ class _Unpickler(pickle._Unpickler):
 
     def _check_arguments(self, args: Any) -> None:
         """Refuse objects of plain classes at any depth, because the receiver might call their methods."""
-        waiting, seen = [args], set()
+        waiting = [args]
+        seen = set()
         while waiting and self._plain:
             found = waiting.pop()
             if id(found) in self._plain and not _is_of_dtensor(type(found)):
@@ -230,7 +232,8 @@ class _Unpickler(pickle._Unpickler):
 
     def _reduced(self, name: _Name, args: tuple[Any, ...]) -> Any:
         """Return the result of a call that is not allowed, if it is known without the call."""
-        target, first = name.target, args[0] if args else None
+        target = name.target
+        first = args[0] if args else None
         if target is getattr and len(args) == 2 and type(first) is _Name and isinstance(first.target, enum.EnumMeta):
             self.memo.take(name)
             self._check_arguments(args[1])
@@ -264,7 +267,8 @@ class _Unpickler(pickle._Unpickler):
     # -- contents ------------------------------------------------------------------------------------------------------
 
     def load_build(self) -> None:
-        state, made = self.stack.pop(), self.stack[-1]
+        state = self.stack.pop()
+        made = self.stack[-1]
         kind = type(made)
         if id(made) not in self._made:
             raise _refusal(_name_of(made), "it would be changed")
@@ -310,7 +314,9 @@ class _Unpickler(pickle._Unpickler):
         found = self.stack[-1]
         if id(type(found)) not in self._by_program and not issubclass(type(found), kinds):
             raise _refusal(_name_of(found), "its methods would run to fill it")
-        return _base_of(type(found)) if id(found) in self._plain else type(found)
+        if id(found) in self._plain:
+            return _base_of(type(found))
+        return type(found)
 
     def _load_unused(self) -> None:
         raise pickle.UnpicklingError("the state from another replica has an instruction that lmres never sends")
@@ -405,7 +411,8 @@ def _has_pointers(made: Any, state: Any) -> bool:
         return False
     if made.kind == "O":
         return True
-    waiting, seen = [made, state], set()
+    waiting = [made, state]
+    seen = set()
     while waiting:
         found = waiting.pop()
         if isinstance(found, numpy.dtype) and found.hasobject:

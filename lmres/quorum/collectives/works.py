@@ -14,7 +14,8 @@ class FutureWork(Work):
 
     def __init__(self, future: torch.futures.Future[object], on_timeout: Callable[[float], None] | None = None) -> None:
         super().__init__()
-        self.future, self._on_timeout = future, on_timeout
+        self.future = future
+        self._on_timeout = on_timeout
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         if timeout and self._on_timeout is not None and not self.future.done():  # for torch, 0 is no limit

@@ -95,12 +95,15 @@ class LaneExchange:
         self.rows: _Numbers = {}
 
     def start(self, row: Sequence[int]) -> None:
-        self.over, self.rows = threading.Event(), {}
-        now, mine = self._replicas.connector.now, torch.tensor(row, dtype=torch.int64, device="cpu")
+        self.over = threading.Event()
+        self.rows = {}
+        now = self._replicas.connector.now
+        mine = torch.tensor(row, dtype=torch.int64, device="cpu")
         self._replicas.threads.start(functools.partial(self._gather, now, mine, self.over, self.rows), "lmres-compare")
 
     def _gather(self, now: ConnectedEpoch, mine: torch.Tensor, over: threading.Event, found: _Numbers) -> None:
-        connector, is_leaving = self._replicas.connector, self._replicas.threads.leaving.is_set
+        connector = self._replicas.connector
+        is_leaving = self._replicas.threads.leaving.is_set
         try:
             if self._connected_in is not now:
                 self._drop()
@@ -136,7 +139,9 @@ class _Pace:
     replicas are equal. ``fixed``: the policy's interval of snapshots, if that counts instead, else 0."""
 
     def __init__(self, policy: Policy, replicas: Replicas, fixed: int) -> None:
-        self._budget, self._replicas, self._fixed = policy.checkpoint.overhead_budget, replicas, fixed
+        self._budget = policy.checkpoint.overhead_budget
+        self._replicas = replicas
+        self._fixed = fixed
         self._round = replicas.rules.enters_every
         self._least = math.ceil(policy.detection.corruption.interval_steps / self._round)
         self._player: TimedPlayer | None = None
@@ -146,7 +151,10 @@ class _Pace:
         """The step and the time of the last boundary that was timed."""
 
     def start_replays(self, engine: ReplicaEngine, tell: Callable[..., None]) -> None:
-        every = self._least if self._fixed else interval_for(0.0, 1.0, 1.0, self._least)
+        if self._fixed:
+            every = self._least
+        else:
+            every = interval_for(0.0, 1.0, 1.0, self._least)
         self._player = engine.start_replays(every * self._round, tell)
 
     def is_due(self, step: int) -> bool:
@@ -165,7 +173,10 @@ class _Pace:
         if self._player is not None:  # most spans have no replay
             self._replay_s = max(self._player.take_spent_s(), FADES * self._replay_s)
         round_s = (now_s - then_s) / (step - then) * self._round
-        least = self._least if snapshot_interval is None else min(self._least, snapshot_interval)
+        if snapshot_interval is None:
+            least = self._least
+        else:
+            least = min(self._least, snapshot_interval)
         every = interval_for(min(self.compared_s, default=0.0), round_s, STATE_SHARE * self._budget, least)
         return every, interval_for(self._replay_s, round_s, REPLAY_SHARE * self._budget, self._least)
 
@@ -182,7 +193,9 @@ class _Removals:
     """The subjects for which earlier workers of this rank were removed. The store keeps them under ``key``."""
 
     def __init__(self, store: RunStore, key: str) -> None:
-        self._store, self._key, self._node_id = store, key, os.environ["LMRES_NODE_ID"]
+        self._store = store
+        self._key = key
+        self._node_id = os.environ["LMRES_NODE_ID"]
         noted = json.loads(store.find(key) or "{}")
         self._removals = {subject: RankRemoval(*removal) for subject, removal in noted.items()}
 
@@ -226,9 +239,16 @@ class CorruptionSearch:
         leave: Callable[[], None],
         averaged: Callable[[], list[torch.nn.Module]] | None = None,
     ) -> None:
-        self._engine, self._replicas, self._report = engine, replicas, engine.report
-        self._policy, self._leave, self._averaged = policy, leave, averaged
-        every = policy.checkpoint.interval_steps if policy.checkpoint.enabled and averaged is None else 0
+        self._engine = engine
+        self._replicas = replicas
+        self._report = engine.report
+        self._policy = policy
+        self._leave = leave
+        self._averaged = averaged
+        if policy.checkpoint.enabled and averaged is None:
+            every = policy.checkpoint.interval_steps
+        else:
+            every = 0
         self._pace = _Pace(policy, replicas, every if isinstance(every, int) else 0)
         self._removals = _Removals(program, f"removed/{self._rank(replicas.membership.me.slot)}")
         self._exchange = LaneExchange(replicas)
@@ -278,19 +298,26 @@ class CorruptionSearch:
         began_s = time.perf_counter()
         # Without protection this replica could heal no other one, and its steps may not be those of the others.
         is_able = engine.is_protected and len(self._replicas.slots) > 1
-        checks = (self._state(step), self._replay()) if is_able else (_Check(), _Check())
+        if is_able:
+            checks = (self._state(step), self._replay())
+        else:
+            checks = (_Check(), _Check())
         can_go_back = 0 <= engine.saved_step <= (self._agreed_step or 0)
         row = _Row(step, *self._pace.wanted(step, began_s, engine.snapshot_interval), can_go_back)
         ballots = map(self._ballot, checks)
         self._exchange.start([*row, *itertools.chain(*ballots)])
-        self._open, self._compared_step = checks, step
+        self._open = checks
+        self._compared_step = step
         is_in_time = self._finish(wait_s)
         self._wait_s = WAIT_S if is_in_time else self._wait_s / 2  # the program may keep its ranks apart each time
         if is_able and len(self._states) > 1:  # the first one also loads code and connects
             self._pace.compared_s.append(time.perf_counter() - began_s)
 
     def _ballot(self, check: _Check) -> Ballot:
-        changes = ProgramChanges() if check.changes is None else check.changes.since(self._changes_when_equal)
+        if check.changes is None:
+            changes = ProgramChanges()
+        else:
+            changes = check.changes.since(self._changes_when_equal)
         was_equal = check.subject in self._equal
         return Ballot(check.kind, check.digest, was_equal, self._removals.excuse(check), *astuple(changes))
 
@@ -331,10 +358,13 @@ class CorruptionSearch:
     def _finish(self, wait_s: float) -> bool:
         """Act on the digests of the others, if they come within this time. Return whether the exchange is over."""
         assert self._open is not None
-        exchange, checks = self._exchange, self._open
+        exchange = self._exchange
+        checks = self._open
         if not as_wait(TimeLimit(wait_s).wait, exchange.over.wait):
             return False
-        self._open, size, fields = None, len(_Row._fields), len(Ballot._fields)
+        self._open = None
+        size = len(_Row._fields)
+        fields = len(Ballot._fields)
         numbers = exchange.rows  # a judgement may start the next exchange
         rows = {slot: _Row(*row[:size]) for slot, row in numbers.items()}
         if rows:
@@ -345,7 +375,9 @@ class CorruptionSearch:
         return True
 
     def _judge(self, check: _Check, ballots: dict[int, Ballot], rows: dict[int, _Row]) -> None:
-        slot, subject, step = self._replicas.slot, check.subject, check.step
+        slot = self._replicas.slot
+        subject = check.subject
+        step = check.step
         found = tally(ballots, slot)
         if found.result == "equal":
             self._equal.add(subject)
@@ -367,7 +399,10 @@ class CorruptionSearch:
         voters = [each for group in found.groups for each in group]
         if check.what and found.result == "tie" and len(voters) < len(rows):
             return  # a new replica can decide at the next turn of this part
-        gone = found.wrong if check.what else leaving(found, can_go_back=all(rows[i].can_go_back for i in voters))
+        if check.what:
+            gone = found.wrong
+        else:
+            gone = leaving(found, can_go_back=all(rows[i].can_go_back for i in voters))
         if gone and self._policy.detection.corruption.action == "replace":
             # All ranks must have the digests before one leaves, because that ends the exchange.
             self._exchange.start([0] * len(_Row._fields + 2 * Ballot._fields))
@@ -385,7 +420,8 @@ class CorruptionSearch:
     def _tell(self, check: _Check, groups: tuple[tuple[int, ...], ...], *, leaves: bool) -> None:
         """Report a difference. Without ``groups``, two replays of this rank have differed from each other."""
         name: Literal["state", "replay", "once"] = "once" if not groups else "replay" if check.what else "state"
-        ranks, rank = tuple(tuple(map(self._rank, group)) for group in groups), self._rank(self._replicas.slot)
+        ranks = tuple(tuple(map(self._rank, group)) for group in groups)
+        rank = self._rank(self._replicas.slot)
         found = Difference(check=name, step=check.step, what=check.what, groups=ranks, rank=rank, leaves=leaves)
         self._report.differs(found)
 

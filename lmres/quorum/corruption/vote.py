@@ -67,7 +67,8 @@ def tally(ballots: Mapping[int, Ballot], slot: int) -> Tally:
     for other, ballot in peers.items():
         if not ballot.is_excused:
             by_digest.setdefault(ballot.digest, []).append(other)
-    groups, voters = tuple(map(tuple, by_digest.values())), sum(map(len, by_digest.values()))
+    groups = tuple(map(tuple, by_digest.values()))
+    voters = sum(map(len, by_digest.values()))
     if mine.is_excused or voters == 1 or len(groups) == voters > 2:
         return Tally(result="program")
     if len(groups) == 1:
@@ -75,7 +76,9 @@ def tally(ballots: Mapping[int, Ballot], slot: int) -> Tally:
     was_equal = any(ballot.was_equal for ballot in peers.values())
     if wrong := judge(groups).wrong:
         return Tally(result="majority", groups=groups, wrong=wrong, was_equal=was_equal)
-    return Tally(result="tie", groups=groups, was_equal=True) if was_equal else Tally(result="program")
+    if was_equal:
+        return Tally(result="tie", groups=groups, was_equal=True)
+    return Tally(result="program")
 
 
 def leaving(found: Tally, *, can_go_back: bool) -> tuple[int, ...]:

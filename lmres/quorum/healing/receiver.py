@@ -45,11 +45,16 @@ class HealReceiver:
     def __init__(
         self, engine: ReplicaEngine, replicas: Replicas, records: TrainingRecords, first_results: FirstResults
     ) -> None:
-        self._engine, self._replicas, self._records, self._first_results = engine, replicas, records, first_results
+        self._engine = engine
+        self._replicas = replicas
+        self._records = records
+        self._first_results = first_results
         self._stored = engine.stored
         self._last: DonorState | None = None
         self._memory: torch.Tensor | None = None
-        self._rounds, self._took_s, self._is_ready = 0, math.inf, False
+        self._rounds = 0
+        self._took_s = math.inf
+        self._is_ready = False
 
     def begin_together(self) -> None:
         """Join the others before the program of any replica has begun. If a vault has a snapshot of an earlier run, all
@@ -96,7 +101,8 @@ class HealReceiver:
             self._rounds += 1
             is_fast = took_s < FAST_S or took_s > self._took_s * SHRINKS or self._rounds >= MAX_ROUNDS
             (is_any_slow,) = self._replicas.ranks.max_of(not is_fast, meets=False)
-            self._is_ready, self._took_s = not is_any_slow, took_s
+            self._is_ready = not is_any_slow
+            self._took_s = took_s
         if self._is_ready and self._memory is None:
             self._memory = allocate(last.state_bytes + last.state_bytes // 8 + ROOM_BYTES)
         request = Entering(is_in_loop=True, is_far=not self._is_ready, memory=self._memory)
@@ -113,7 +119,9 @@ class HealReceiver:
         then stand for the newest ones that the others have created at the same places of the program."""
         if self._last is None or self._last.orders is None:
             return
-        replicas, mine, theirs = self._replicas, self._replicas.units, self._last.groups
+        replicas = self._replicas
+        mine = self._replicas.units
+        theirs = self._last.groups
         if len(mine) < len(theirs):  # else no round was left out, and the script may have been edited
             left = {each.call_site: [units for units in mine if units.call_site == each.call_site] for each in mine}
             if lacking := [site for site, is_needed in theirs if is_needed and site not in left]:
@@ -126,7 +134,9 @@ class HealReceiver:
         buckets.put_orders(ddp_modules(), self._last.orders)
 
     def take_part(self) -> None:
-        self._last = self._stored = self._memory = None
+        self._last = None
+        self._stored = None
+        self._memory = None
         self._replicas.stop_giving()
         self._replicas.take_part()
 

@@ -31,8 +31,10 @@ class TrainingRecords:
     train. ``rank``: its place within its replica. All calls raise RuntimeError if the store fails."""
 
     def __init__(self, store: Store, keys: Keys, rank: int) -> None:
-        self._begun, self._key = RunStore(store.clone(), ""), keys.of(Begun)
-        self._routes, self._rank = RunStore(store.clone(), f"{keys.quorum}program/route/"), str(rank)
+        self._begun = RunStore(store.clone(), "")
+        self._key = keys.of(Begun)
+        self._routes = RunStore(store.clone(), f"{keys.quorum}program/route/")
+        self._rank = str(rank)
 
     def has_begun(self) -> bool:
         found = self._begun.find(self._key)
@@ -68,8 +70,12 @@ class HealSender(ReplicatedProgram):
         at_boundary: Sequence[Callable[[int], None]] = (),
         before_giving: Sequence[Callable[[int], None]] = (),
     ) -> None:
-        self._engine, self._replicas, self._records, self._first_results = engine, replicas, records, first_results
-        self._at_boundary, self._before_giving = at_boundary, before_giving
+        self._engine = engine
+        self._replicas = replicas
+        self._records = records
+        self._first_results = first_results
+        self._at_boundary = at_boundary
+        self._before_giving = before_giving
         self._boundary: StepBoundary | None = None
         self._published: set[object] = set()
         self._first_step: int | None = None

@@ -73,7 +73,8 @@ class LighthouseClient:
     """
 
     def __init__(self, addr: str, connect_timeout: timedelta) -> None:
-        self.addr, self.connect_timeout = addr, connect_timeout
+        self.addr = addr
+        self.connect_timeout = connect_timeout
         secret = read_secret(split_conf(os.environ.get(CONF, "")).get("secret_file"))
         self._store = TcpStore(host_and_port(addr, "addr"), client_id=uuid.uuid4().hex, role="observer", secret=secret)
         end_s = time.monotonic() + connect_timeout.total_seconds()
@@ -121,11 +122,13 @@ class LighthouseClient:
         member = QuorumMember(
             replica_id, address or "", store_address or "", step or 0, world_size or 0, bool(shrink_only), data
         )
-        key, beat = quorums.REQUESTS + replica_id, Put(key=quorums.BEATS + replica_id, value="")
+        key = quorums.REQUESTS + replica_id
+        beat = Put(key=quorums.BEATS + replica_id, value="")
         turn_ms = self._settings.heartbeat_timeout_ms // _BEATS
         with self._connection() as store:
             ask = Txn(success=(beat, Put(key=key, value=msgspec.json.encode(member).decode())))
-            request = seen = store.transact(ask, timeout_ms=_REQUEST_MS).revision
+            request = store.transact(ask, timeout_ms=_REQUEST_MS).revision
+            seen = request
             while True:
                 await_change(store, quorums.ANSWERS, seen, min(turn_ms, _left_ms(end_s)))
                 is_last = time.monotonic() >= end_s

@@ -92,4 +92,6 @@ def next_members(
         return members
     is_majority = len(asking) > len(alive) // 2  # else two quorums could go on side by side
     has_waited = len(asking) == len(alive) or waited_ms >= settings.join_timeout_ms
-    return members if len(members) >= settings.min_replicas and is_majority and has_waited else []
+    if len(members) >= settings.min_replicas and is_majority and has_waited:
+        return members
+    return []

@@ -69,7 +69,8 @@ class LighthouseServer:
         is_any = ipaddress.ip_address(host).is_unspecified
         self.is_exposed = secret_file is None and not is_loopback(host)
         self._host = socket.gethostname() if is_any else host
-        self._loop, self._is_over = asyncio.new_event_loop(), threading.Event()
+        self._loop = asyncio.new_event_loop()
+        self._is_over = threading.Event()
         self._serving = self._loop.create_task(self._server.serve(listener))
         own = "127.0.0.1" if is_any else host, self._port
         self._store = TcpStore(own, client_id=_OWNER, secret=self._server.secret)
@@ -111,8 +112,11 @@ class _Decider:
     """Follows the heartbeats and requests. A request counts as a heartbeat for as long as its client repeats those."""
 
     def __init__(self, store: Store, settings: LighthouseSettings) -> None:
-        self._store, self._settings = store, settings
-        self._revision = self._number = self._id = 0
+        self._store = store
+        self._settings = settings
+        self._revision = 0
+        self._number = 0
+        self._id = 0
         self._beats: dict[str, tuple[float, int]] = {}
         """When each replica was last heard of, and the revision of that heartbeat."""
         self._requests: dict[str, tuple[float, int, QuorumMember]] = {}
@@ -120,7 +124,8 @@ class _Decider:
 
     def round(self) -> None:
         read = Range(prefix=quorums.INBOX, min_mod_revision=self._revision + 1)
-        result, now_ms = self._store.transact(Txn(success=(read,)), timeout_ms=_REQUEST_MS), time.monotonic() * 1000
+        result = self._store.transact(Txn(success=(read,)), timeout_ms=_REQUEST_MS)
+        now_ms = time.monotonic() * 1000
         self._revision = result.revision
         for entry in result.reads[0]:
             self._note(entry, now_ms)
@@ -152,9 +157,11 @@ class _Decider:
 
     def _answer(self, members: list[str]) -> None:
         if members != self._last:
-            self._id, self._last = self._id + 1, members
+            self._id = self._id + 1
+            self._last = members
         asked = [self._requests.pop(name) for name in members]
-        requests, created = [revision for _, revision, _ in asked], Timestamp(*divmod(time.time_ns(), 10**9))
+        requests = [revision for _, revision, _ in asked]
+        created = Timestamp(*divmod(time.time_ns(), 10**9))
         text = _text(QuorumAnswer(requests, Quorum(self._id, [member for _, _, member in asked], created)))
         text = text if len(text.encode()) <= MAX_VALUE_BYTES else _text(QuorumAnswer(requests, None))
         self._number += 1

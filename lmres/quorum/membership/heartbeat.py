@@ -84,7 +84,8 @@ class HeartbeatWatch:
         patience_s: Callable[[], float] = lambda: 0.0,
     ) -> None:
         self.address = address
-        self._timeout_s, self._patience_s = timeout_s, patience_s
+        self._timeout_s = timeout_s
+        self._patience_s = patience_s
         self._on_death = on_death
         self._connection: socket.socket | None = None
         self._is_over = False
@@ -97,7 +98,8 @@ class HeartbeatWatch:
                 self._connection.shutdown(socket.SHUT_RDWR)
 
     def _watch(self) -> None:
-        silence, reason = TimeLimit(self._timeout_s), ""
+        silence = TimeLimit(self._timeout_s)
+        reason = ""
         silent_s = 0.0  # of the limits that have ended since the last sign
         while not reason and not self._is_over:
             try:

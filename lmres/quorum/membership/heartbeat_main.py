@@ -32,10 +32,12 @@ def main(listener: socket.socket, pid: int) -> None:
     poller = select.poll()
     poller.register(listener, select.POLLIN)
     try:
-        pidfd, turn_s = linux.pidfd_open(pid), INTERVAL_S
+        pidfd = linux.pidfd_open(pid)
+        turn_s = INTERVAL_S
         poller.register(pidfd, select.POLLIN)
     except OSError:  # the kernel has no pidfds: only a new parent shows the end
-        pidfd, turn_s = -1, _POLL_S
+        pidfd = -1
+        turn_s = _POLL_S
     watchers: list[socket.socket] = []
     due_s = 0.0
     while os.getppid() == pid:

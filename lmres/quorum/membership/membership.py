@@ -66,10 +66,15 @@ class Membership:
         groups: str = "",
         lost_after_s: float = math.inf,
     ) -> None:
-        self._store, self._key = store, key
-        self.me, self.rank = me, rank
-        self._timeout_s, self._lost_after_s = timeout_s, lost_after_s
-        self._takes_over, self._deletes, self._groups = takes_over, deletes, groups
+        self._store = store
+        self._key = key
+        self.me = me
+        self.rank = rank
+        self._timeout_s = timeout_s
+        self._lost_after_s = lost_after_s
+        self._takes_over = takes_over
+        self._deletes = deletes
+        self._groups = groups
         self._is_new = False
         self._holders_key = f"{groups}holders/{rank}"
         self._watch: HeartbeatWatch | None = None
@@ -204,7 +209,10 @@ class Membership:
             if wanted is None:
                 return epoch
             put = Put(key=self._key, value=encode(wanted))
-            begin = epoch.number if epoch is not None and self._groups else wanted.number
+            if epoch is not None and self._groups:
+                begin = epoch.number
+            else:
+                begin = wanted.number
             old = [DeletePrefix(prefix=f"{self._groups}{n - KEPT_EPOCHS}/") for n in range(begin, wanted.number)]
             if self._change(self._key, revision, put, *old):
                 self._note(wanted)
@@ -280,9 +288,11 @@ class Membership:
             return
         if self._watch is not None:
             self._watch.close()
-        self._watch, self._watched = None, neighbour
+        self._watch = None
+        self._watched = neighbour
         if neighbour is not None:
-            heartbeat, on_death = neighbour.heartbeat(self.rank), partial(self.remove, neighbour)
+            heartbeat = neighbour.heartbeat(self.rank)
+            on_death = partial(self.remove, neighbour)
             self._watch = HeartbeatWatch(heartbeat, self._timeout_s, on_death, partial(self._patience_s, heartbeat))
             if self._over.is_set():  # ``leave`` has not seen this watch
                 self._watch.close()
@@ -336,4 +346,6 @@ def _get(store: Store, key: str) -> tuple[str | None, int, int]:
     """Return the value of a key, its revision, and that of the store."""
     result = store.transact(Txn(success=(Get(key=key),)), timeout_ms=_REQUEST_MS)
     (found,) = result.reads
-    return (found[0].value, found[0].mod_revision, result.revision) if found else (None, 0, result.revision)
+    if found:
+        return (found[0].value, found[0].mod_revision, result.revision)
+    return (None, 0, result.revision)

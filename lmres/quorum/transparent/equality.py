@@ -26,7 +26,9 @@ class EqualityCheck:
     """Compares samples of the replicas' states through ``program``, the store for what concerns all of them."""
 
     def __init__(self, engine: ReplicaEngine, replicas: Replicas, program: RunStore) -> None:
-        self._engine, self._replicas, self._program = engine, replicas, program
+        self._engine = engine
+        self._replicas = replicas
+        self._program = program
         self._is_checked = False
 
     def at_boundary(self, step: int) -> None:
@@ -34,7 +36,8 @@ class EqualityCheck:
         if self._is_checked or not self._engine.has_stepped:
             return
         self._is_checked = True
-        replicas, store = self._replicas, self._program
+        replicas = self._replicas
+        store = self._program
         keys = [f"{replicas.epoch}/{replicas.rank}/{slot}" for slot in replicas.slots]
         mine = self._samples()
         try:

@@ -29,7 +29,8 @@ from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.collectives.works import FutureWork, LaterWork
 
 rendezvous = importlib.import_module("torch.distributed.rendezvous")  # torch.distributed hides it behind a function
-_ARCHIVE_END, _ARCHIVE_END_BYTES = b"PK\x05\x06\0\0\0\0", 22
+_ARCHIVE_END = b"PK\x05\x06\0\0\0\0"
+_ARCHIVE_END_BYTES = 22
 _BACKENDS = ("ProcessGroupGloo", "ProcessGroupNCCL", "ProcessGroupNCCL2", "ProcessGroupNCCLLazy")
 UNEVEN = (
     "the ranks have made different numbers of steps within join(), so a lost replica can not come back; the others"
@@ -53,7 +54,10 @@ def _adapt_ddp() -> None:
         from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 
         compresses = kind == dist.BuiltinCommHookType.FP16_COMPRESS
-        hook = default_hooks.fp16_compress_hook if compresses else default_hooks.allreduce_hook
+        if compresses:
+            hook = default_hooks.fp16_compress_hook
+        else:
+            hook = default_hooks.allreduce_hook
         self.register_comm_hook(self.process_group, hook)
 
     patches.put(table.ELASTIC_DDP, DistributedDataParallel, "_check_default_group", check_ranks)
@@ -67,7 +71,9 @@ def _use_store(store: dist.Store, rank: int, size: int) -> None:
     def connect(original: Callable[..., object], url: str, **settings: object) -> object:
         parts = urlparse(url)
         is_for_all = parts.scheme == "env" or parse_qs(parts.query).get("world_size") == [str(size)]
-        return iter([(store, rank, size)]) if is_for_all else original(url, **settings)
+        if is_for_all:
+            return iter([(store, rank, size)])
+        return original(url, **settings)
 
     led = {scheme: functools.partial(connect, handlers[scheme]) for scheme in ("env", "tcp", "file")}
     patches.put(table.ELASTIC_GROUPS, rendezvous, "_rendezvous_handlers", handlers | led)
@@ -79,7 +85,10 @@ def _unpickle_unsized(
     """Ignore the size of a gathered object. torch gathers the sizes first. If a replica dies then, its size comes with
     the bytes of its player, which may be more. A pickle marks its own end. With ``weights_only`` the object is an
     archive, which is read from its end."""
-    sent = data.numpy().tobytes() if any(each is True for each in (*args, *settings.values())) else b""
+    if any(each is True for each in (*args, *settings.values())):
+        sent = data.numpy().tobytes()
+    else:
+        sent = b""
     if sent.startswith(b"PK"):
         is_right = sent[: int(size)][-_ARCHIVE_END_BYTES:].startswith(_ARCHIVE_END)
         return unpickle(data, size if is_right else sent.find(_ARCHIVE_END) + _ARCHIVE_END_BYTES, *args, **settings)
@@ -112,7 +121,10 @@ def install(engine: ReplicaEngine, store: dist.Store, rank: int, size: int) -> N
         nonlocal elastic
         call = inspect.signature(create_ddp).bind(self, *args, **settings)
         mesh = call.arguments.get("device_mesh")
-        wanted = mesh.get_group(0) if mesh is not None else call.arguments.get("process_group") or dist.group.WORLD
+        if mesh is not None:
+            wanted = mesh.get_group(0)
+        else:
+            wanted = call.arguments.get("process_group") or dist.group.WORLD
         if not isinstance(wanted, ProgramGroup):  # its ranks are all in this replica
             create_ddp(self, *args, **settings)
             return
@@ -151,7 +163,8 @@ def is_within_replica(ranks: list[int], replicas: Replicas) -> bool:
 
     Raises ProgramError if it joins several replicas, but not the same places of each.
     """
-    size, slots = replicas.ranks.size, replicas.rules.size
+    size = replicas.ranks.size
+    slots = replicas.rules.size
     if not ranks or list(ranks) == list(range(size * slots)):
         return False
     if len({rank // size for rank in ranks}) == 1:
@@ -173,8 +186,10 @@ def _adapt_join(engine: ReplicaEngine, replicas: Replicas) -> None:
     The living replicas always continue. A new replica can join them only while all ranks have made the same steps,
     because the step of another rank does not show where its own loop would be.
     """
-    enter, notify = Join.__enter__, Join.notify_join_context
-    answer, find_rank = _DDPJoinHook.main_hook, DistributedDataParallel._find_common_rank
+    enter = Join.__enter__
+    notify = Join.notify_join_context
+    answer = _DDPJoinHook.main_hook
+    find_rank = DistributedDataParallel._find_common_rank
     idle = 0  # how many forwards of other ranks this one has only answered, in the present block
 
     def begin(self: Join) -> object:

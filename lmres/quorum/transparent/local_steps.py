@@ -23,7 +23,8 @@ from lmres.quorum.collectives.gradients import equalize_copies
 from lmres.quorum.collectives.reductions import Reduction, Reductions, local_part
 from lmres.quorum.collectives.replicas import Replicas
 
-OUTER_RATE, OUTER_MOMENTUM = 0.7, 0.9
+OUTER_RATE = 0.7
+OUTER_MOMENTUM = 0.9
 MAX_MODELS = 32
 """Older ones are not averaged any more."""
 STATE = "lmres.outer"
@@ -34,7 +35,8 @@ class LocalSteps:
     """Averages the models of a program. DiLoCo's own state is the last common parameters and the outer momentum."""
 
     def __init__(self, engine: ReplicaEngine, replicas: Replicas, *, is_diloco: bool) -> None:
-        self._engine, self._replicas = engine, replicas
+        self._engine = engine
+        self._replicas = replicas
         self._reductions = Reductions(replicas, replicas.new_group())
         self._is_diloco = is_diloco
         self._outer = WeakTensorKeyDictionary()
@@ -88,7 +90,8 @@ class LocalSteps:
         agreed = torch.tensor(notes, dtype=torch.int32, device="cpu")
         self._reduce([agreed], reducing(dist.ReduceOp.MIN))
         denied = self._replicas.ranks.max_of(*(not note for note in agreed.flatten().tolist()))
-        is_dropped, has_changed = denied[::2], denied[1::2]
+        is_dropped = denied[::2]
+        has_changed = denied[1::2]
         return {age: model for age, model in models.items() if has_changed[age] and not is_dropped[age]}
 
     def _is_common(self, model: torch.nn.Module) -> bool:

@@ -42,10 +42,12 @@ def attach(text: str, state: str | None, session: WorkerSession, counter: StepCo
     policy = settings.policy
     set_up_log(policy.observe.log_level)
     rank, size, local_ranks = (int(os.environ[name]) for name in ("RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE"))
-    ranks, keys = local_ranks * policy.quorum.replica_nodes, Keys(run=settings.run)
+    ranks = local_ranks * policy.quorum.replica_nodes
+    keys = Keys(run=settings.run)
     store = open_store(settings.store, client_id=uuid.uuid4().hex, role="observer")
     replicas = _join(settings, store, keys, rank, ranks, size // ranks)
-    program, records = RunStore(store.clone(), f"{keys.quorum}program/"), TrainingRecords(store, keys, replicas.rank)
+    program = RunStore(store.clone(), f"{keys.quorum}program/")
+    records = TrainingRecords(store, keys, replicas.rank)
     if records.has_begun() and records.route() is None and replicas.membership.is_deserted():
         records.note_begun(False)  # all have failed before their first step
     is_new = records.has_begun()
@@ -59,7 +61,8 @@ def attach(text: str, state: str | None, session: WorkerSession, counter: StepCo
     gloo.on_wait = on_wait
     engine = ReplicaEngine(state, replicas.rank, policy.adapter, session, counter)
     engine.call_before_bad_end(functools.partial(_begin_again, replicas, records))
-    at_boundary, averaged = [], None
+    at_boundary = []
+    averaged = None
     before_giving: list[Callable[[int], None]] = [lambda _: engine.check_numbers()]
     if replicas.rules.trains_alone:
         is_diloco = policy.quorum.algorithm == "diloco"
@@ -93,7 +96,8 @@ def _join(settings: ReplicaSettings, store: Store, keys: Keys, rank: int, ranks:
     """Return the place of the program's ``rank`` among ``slots`` replicas, each of which has so many ``ranks``."""
     start = f"{keys.starts(int(os.environ['LMRES_GENERATION']))}{rank // ranks}/"
     local_store = RunStore(store.clone(), start) if ranks > 1 else None
-    quorum, trains_alone = settings.policy.quorum, settings.policy.quorum.algorithm != "ddp"
+    quorum = settings.policy.quorum
+    trains_alone = settings.policy.quorum.algorithm != "ddp"
     rules = ReplicaRules(
         size=slots,
         least=quorum.min_replicas,
@@ -138,7 +142,8 @@ class _SayingHandler(logging.Handler):
 
 def set_up_log(level: str) -> None:
     """Let ``lmres`` log by itself. A handler of the root logger would make the program's ``basicConfig`` do nothing."""
-    log, handler = logging.getLogger("lmres"), _SayingHandler()
+    log = logging.getLogger("lmres")
+    handler = _SayingHandler()
     handler.setFormatter(logging.Formatter("[lmres %(asctime)s] %(message)s", "%H:%M:%S"))
     log.addHandler(handler)
     log.setLevel(level.upper())

@@ -43,10 +43,14 @@ class CompilerCaches:
 
     def __init__(self, context: AgentContext, store: StoreClient) -> None:
         """``store``: a connection of its own."""
-        self._context, self._store = context, store
-        self._made, self._received = context.state_dir / MADE, context.state_dir / RECEIVED
+        self._context = context
+        self._store = store
+        self._made = context.state_dir / MADE
+        self._received = context.state_dir / RECEIVED
         self._prefix = f"{context.agent.keys.base}compiled/"
-        self._wake, self._closing, self._starts = threading.Event(), threading.Event(), threading.Lock()
+        self._wake = threading.Event()
+        self._closing = threading.Event()
+        self._starts = threading.Lock()
         self._wanted_in = 0  # the generation of an open request
         self._shared: set[str] = set()
         shutil.rmtree(self._made.parent, ignore_errors=True)
@@ -97,7 +101,9 @@ class CompilerCaches:
     def _index(self) -> tuple[dict[str, _Entry], int]:
         """Return the bundles by name, and the revision of that list."""
         found = self._get(f"{self._prefix}index")
-        return (msgspec.json.decode(found.value, type=dict[str, _Entry]), found.mod_revision) if found else ({}, 0)
+        if found:
+            return (msgspec.json.decode(found.value, type=dict[str, _Entry]), found.mod_revision)
+        return ({}, 0)
 
     def _put(self, name: str, value: str, *compares: Compare) -> bool:
         """Write a key, unless the run has ended and its keys are gone."""
@@ -109,7 +115,8 @@ class CompilerCaches:
         return self._store.transact(txn, timeout_ms=REQUEST_MS).succeeded
 
     def _publish(self, path: Path) -> None:
-        name, me = path.stem, self._context.me.node_id
+        name = path.stem
+        me = self._context.me.node_id
         index, revision = self._index()
         if name not in self._shared and (name not in index or index[name].writer == me):  # an answer may have been lost
             text = base64.b64encode(zlib.compress(path.read_bytes(), 1)).decode()

@@ -42,7 +42,8 @@ from lmres.system.container import store_ends_with_agent
 log = logging.getLogger("lmres")
 
 FIRST_TRY_MS = 5_000
-FIRST_RETRY_S, RETRY_MAX_S = 0.05, 0.5
+FIRST_RETRY_S = 0.05
+RETRY_MAX_S = 0.5
 SAY_AFTER_S = 10.0
 """So long a wait for the store is not logged, because its host may start a moment later."""
 OCCUPIED_S = 20.0
@@ -134,7 +135,8 @@ def _connect_tcp(options: AgentOptions, client_id: str, state_dir: Path, secret:
     def hint() -> str:
         if is_local_endpoint(store.addresses, override=options.is_host):
             return ""
-        theirs, ours = ", ".join(store.addresses), ", ".join(sorted(local_addresses()))
+        theirs = ", ".join(store.addresses)
+        ours = ", ".join(sorted(local_addresses()))
         return (
             f". The endpoint leads to {theirs}; this host's addresses are {ours}, so it does not host "
             f"the store. If it should host it, give --rdzv-conf=is_host=true"
@@ -173,7 +175,8 @@ def _first_answer(
 ) -> None:
     """Wait until the store answers, at most ``timeout_s``. ``prepare`` is called before each attempt. ``hint``: what
     may be wrong if it does not answer."""
-    end, say_at = time.monotonic() + timeout_s, time.monotonic() + min(SAY_AFTER_S, timeout_s / 3)
+    end = time.monotonic() + timeout_s
+    say_at = time.monotonic() + min(SAY_AFTER_S, timeout_s / 3)
     pause_s = FIRST_RETRY_S
     while True:
         try:

@@ -95,16 +95,22 @@ class AgentContext:
 
     def first_rank(self, plan: Plan) -> int:
         """Return the ``RANK`` of the first worker of this plan. A program may see only its own replica."""
-        return plan.first_slot * self.local_world_size if self.policy.quorum.world == "fixed" else 0
+        if self.policy.quorum.world == "fixed":
+            return plan.first_slot * self.local_world_size
+        return 0
 
     def world_nodes(self, plan: Plan) -> int:
         """Return the number of nodes that the program of this plan sees."""
         sees_all = self.is_replica and self.policy.quorum.world == "fixed"
-        return self.agent.settings.config.min_nodes if sees_all else len(plan.active)
+        if sees_all:
+            return self.agent.settings.config.min_nodes
+        return len(plan.active)
 
     def vault_name(self, group: int | None) -> str:
         """Return the name under which states are kept. Each replica has files of its own."""
-        return self.run_id if group is None else f"{self.run_id}.{group}"
+        if group is None:
+            return self.run_id
+        return f"{self.run_id}.{group}"
 
     @property
     def me(self) -> Member:

@@ -85,8 +85,12 @@ class ControlLoop:
     ) -> None:
         """Create the parts; ``start`` starts them. ``policy``: None if the user gave none, so that nothing is attached
         inside the workers. ``torchs``: what torch will start."""
-        self._options, self._life, self._connection = options, life, connection
-        used, token, address = options.applied_to(policy), uuid.uuid4().hex, connection.address
+        self._options = options
+        self._life = life
+        self._connection = connection
+        used = options.applied_to(policy)
+        token = uuid.uuid4().hex
+        address = connection.address
         self._peers = PeerMonitor(
             run=options.run_key, address=address, poke=life.poke, secret=connection.secret, ports=options.ports
         )
@@ -96,7 +100,7 @@ class ControlLoop:
         # No other agent replaces the only node of a run, so its workers may train on while its agent is starved.
         is_alone = options.max_nodes == 1 and connection.server is not None
         fence_s = math.inf if is_alone else used.heartbeat.timeout_s
-        context = self.context = AgentContext(
+        context = AgentContext(
             run_id=options.run_id,
             policy=used,
             attach=policy is not None,
@@ -111,6 +115,7 @@ class ControlLoop:
             is_of_prefix=options.restarts_without_state is not None,
             check_identity=options.check_identity,
         )
+        self.context = context
         self._watch = StoreWatch(connection.store.clone(), agent, wake=life.poke, retry_s=used.heartbeat.interval_s)
         self._reporter = AgentReporter(context)
         is_trusted = connection.secret is not None or all(means_loopback(host) for host, _ in options.store.endpoints)
@@ -140,7 +145,8 @@ class ControlLoop:
         """That of the last round. The control thread writes it."""
         self._vault_plan: VaultPlan | None = None  # of the outcome's plan
         self._control = threading.Thread()
-        self._is_unguarded, self._has_verdict = threading.Event(), threading.Event()
+        self._is_unguarded = threading.Event()
+        self._has_verdict = threading.Event()
 
     def _own_processes(self) -> dict[str, int | None]:
         forks = self._readiness.forks
@@ -203,7 +209,10 @@ class ControlLoop:
             emit = self.context.events.emit
             emit("protection_off", plan.generation, adapter="all", parts=["checkpoint"], reason=reason)
         self._reporter.recoveries.formed(plan.generation)
-        restored = Key(plan.recovery_step, plan.recovery_origin) if plan.recovery_step else None
+        if plan.recovery_step:
+            restored = Key(plan.recovery_step, plan.recovery_origin)
+        else:
+            restored = None
         self.workers.faults.expect_step_after(self._error_of_added_restart(plan))
         self.workers.begin(plan.generation, self.context.local_world_size, env, restored=restored, origin=plan.origin)
         self._detectors.begin(plan, slot)
@@ -261,7 +270,8 @@ class ControlLoop:
             self._vault.close(hurry=self._life.notice is not None and self._life.notice.is_over(now_ms()))
 
     def _report_left(self, torch_state: str) -> None:
-        agent, leave = self.context.agent, self._life.leave
+        agent = self.context.agent
+        leave = self._life.leave
         reason = leave.reason if leave is not None else ""
         self.context.events.emit("agent_left", agent.view.generation, address=agent.me.address, reason=reason)
         if torch_state == AT_EXIT:
@@ -279,9 +289,13 @@ class ControlLoop:
 
         If it ends with this agent, wait longer: an agent that has not read how the run ended would ask for a new job.
         """
-        wait_ms, notice = 1_000, self._life.notice
+        wait_ms = 1_000
+        notice = self._life.notice
         if self._connection.ends_store and self._is_run_over():
-            wait_ms = LAST_TO_END_MS if notice is None else min(LAST_TO_END_MS, notice.end_ms - now_ms())
+            if notice is None:
+                wait_ms = LAST_TO_END_MS
+            else:
+                wait_ms = min(LAST_TO_END_MS, notice.end_ms - now_ms())
         if self._connection.server is not None:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 self._connection.server.wait(max(0, wait_ms) / 1000)
@@ -289,7 +303,8 @@ class ControlLoop:
     # -- control thread -----------------------------------------------------------------------------------------------
 
     def _run(self, on_round: Callable[[Outcome, Inputs], None]) -> None:
-        store, beat = self._connection.store, self.context.policy.heartbeat
+        store = self._connection.store
+        beat = self.context.policy.heartbeat
         fence = LeaseFence(
             timeout_s=beat.timeout_s,
             is_cut_off=lambda timeout_ms: store.is_cut_off(timeout_ms=timeout_ms),
@@ -317,8 +332,12 @@ class ControlLoop:
             self._life.sleep(outcome.next_ms / 1000)
 
     def _inputs(self) -> Inputs:
-        workers, vault, detectors = self.workers, self._vault, self._detectors
-        outcome, step, clock_s = self.outcome, workers.step, round(time.time(), 3)
+        workers = self.workers
+        vault = self._vault
+        detectors = self._detectors
+        outcome = self.outcome
+        step = workers.step
+        clock_s = round(time.time(), 3)
         if outcome is not None and outcome.slot == 0 and not outcome.group:
             self._trail = extended(self._trail, clock_s, step)
         return Inputs(
@@ -361,7 +380,8 @@ class ControlLoop:
 
     def _apply(self, outcome: Outcome) -> None:
         """Pass the outcome of a round to all parts, then carry out its orders."""
-        agent, workers = self.context.agent, self.workers
+        agent = self.context.agent
+        workers = self.workers
         if (notice := self._life.notice) is not None and self._reporter.is_new(notice):
             workers.end_within((notice.at_ms + WRITE_SHARE * notice.within_ms - now_ms()) / 1000)
             text = "%s: this agent ends within %d s, and saves what the policy says; another signal ends it at once"
@@ -373,7 +393,8 @@ class ControlLoop:
         keeping = self._vault.keeping if self._vault is not None else None
         self._reporter.report(outcome, workers, keeping, warm=self._readiness.warm_workers or 0)
         self._readiness.follow(outcome, has_had_workers=workers.generation > 0)
-        delivery, own = agent.view.get(Delivery), workers.signalled
+        delivery = agent.view.get(Delivery)
+        own = workers.signalled
         if delivery is not None and (own is None or signals.is_delivered(agent.view, own)):
             workers.deliver_signals(
                 delivery.revision
@@ -406,7 +427,9 @@ class ControlLoop:
 
     def _follow_with_vault(self, vault: VaultController, outcome: Outcome) -> None:
         agent = self.context.agent
-        config, group, freeze = agent.view.config, outcome.group, outcome.order(Freeze)
+        config = agent.view.config
+        group = outcome.group
+        freeze = outcome.order(Freeze)
         if group is None or freeze is None:  # else it reports at once for the group that takes this node
             freeze = Freeze(generation=0, lists_all=not agent.settings.config.is_large)
         if config is not None and agent.cache.registered and (group is not None) == self.context.is_replica:
@@ -432,7 +455,8 @@ class ControlLoop:
 
     def _rescue(self, *, is_last: bool = False) -> None:
         """Have the vault write its newest steps, since the store may be gone. ``is_last``: that ends this agent."""
-        plan, agent = self.outcome.plan if self.outcome is not None else None, self.context.agent
+        plan = self.outcome.plan if self.outcome is not None else None
+        agent = self.context.agent
         if self._vault is None or plan is None or plan.action == "stop" or self.ending() or self._life.leave:
             return
         self._detectors.judge_corruption()
@@ -460,7 +484,8 @@ class ControlLoop:
         self._has_verdict.set()
 
     def _pulse(self) -> None:
-        beat, guardian = self.context.policy.heartbeat, self.context.guardian
+        beat = self.context.policy.heartbeat
+        guardian = self.context.guardian
         while not self._is_unguarded.wait(min(beat.interval_s, beat.timeout_s / 4)):
             if (silent_s := guardian.pulse()) is not None:
                 log.warning("this agent was frozen for %.1f s, so the guardian has killed its workers", silent_s)

@@ -32,7 +32,8 @@ LEAVE_S = 3.0
 """How long an agent that leaves tries to report it."""
 JOIN_REQUEST_MS, JOIN_RETRY_S = 16_000, 4.0
 """The longest request and the longest pause of an agent that joins a large run."""
-ASK_SHARE, PROBE_SHARE = 0.7, 0.1
+ASK_SHARE = 0.7
+PROBE_SHARE = 0.1
 LEAST_REQUEST_MS = 100
 WATCH_MS = 10_000
 
@@ -62,7 +63,8 @@ class LeaseFence:
 
     def renewed(self, sent_s: float) -> None:
         """Note that the store has answered a heartbeat that was sent at this time."""
-        self._sent_s, self._is_judged = sent_s, False
+        self._sent_s = sent_s
+        self._is_judged = False
 
     def limited(self, wait_ms: int) -> int:
         """Return the time for a request or a pause, so that ``check`` is called before the lease ends."""
@@ -105,7 +107,9 @@ class Driver:
 
     def round(self) -> tuple[Outcome, Inputs]:
         """Run one complete round, and return its outcome and its inputs. Raises StoreLost."""
-        failing_since = refused_since = leaving_since = math.inf
+        failing_since = math.inf
+        refused_since = failing_since
+        leaving_since = failing_since
         failures = 0
         while True:
             inputs = self.inputs()
@@ -117,7 +121,10 @@ class Driver:
                 now = time.monotonic()
                 # Not since the round began: this agent may have been suspended in a request.
                 failing_since = min(failing_since, now)
-                refused_since = min(refused_since, now) if isinstance(error, StoreRefused) else math.inf
+                if isinstance(error, StoreRefused):
+                    refused_since = min(refused_since, now)
+                else:
+                    refused_since = math.inf
                 if inputs.leave is not None or (inputs.notice is not None and inputs.notice.is_over(inputs.now_ms)):
                     leaving_since = min(leaving_since, now)
                 if inputs.notice is not None and now >= failing_since + LEAVE_S:
@@ -128,7 +135,10 @@ class Driver:
                 if not failures:
                     text = "the store does not answer (%s); trying again for up to %.0f s"
                     log.warning(text, error, self.read_timeout_s)
-                longest_s = JOIN_RETRY_S if self._joins_large_run(inputs) else min(0.5, self.heartbeat_interval_s)
+                if self._joins_large_run(inputs):
+                    longest_s = JOIN_RETRY_S
+                else:
+                    longest_s = min(0.5, self.heartbeat_interval_s)
                 pause_s = random.uniform(0, min(longest_s, FIRST_RETRY_S * 2 ** min(failures, 10)))
                 self.sleep(pause_s if self.lease is None else self.lease.limited(round(pause_s * 1000)) / 1000)
                 failures += 1
@@ -148,10 +158,13 @@ class Driver:
             limit_ms = min(JOIN_REQUEST_MS, limit_ms << min(failures, 10))
         elif self.first_request_ms is not None and failures < SHORT_TRIES:
             limit_ms = min(limit_ms, self.first_request_ms)
-        return limit_ms if self.lease is None else self.lease.limited(limit_ms)
+        if self.lease is None:
+            return limit_ms
+        return self.lease.limited(limit_ms)
 
     def _attempt(self, inputs: Inputs, failures: int) -> Outcome:
-        steps, lease = self.agent.round(inputs), self.lease
+        steps = self.agent.round(inputs)
+        lease = self.lease
         try:
             txn = next(steps)
             sent_s = time.monotonic()

@@ -47,7 +47,8 @@ HIDDEN_SIGNAL = "killed by a signal (a wrapper hides which)"
 LAST_STEP_MS = 10_000
 SUSPECT_STEPS = 10
 """If parameters become NaN or infinite within this many steps after a restore, the restored state is blamed."""
-_SHORTEST_S, _LONGEST_S = 0.25, 5.0
+_SHORTEST_S = 0.25
+_LONGEST_S = 5.0
 _SAMPLES_PER_AGE = 20
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
@@ -66,17 +67,22 @@ class NodeFaults:
         """``should_run``: False for a worker that was asked to end, so that its end is no fault."""
         self.evidence: tuple[Evidence, ...] = ()
         self.banned: tuple[Banned, ...] = ()
-        self._context, self._memory = context, memory
-        self._should_run, self._on_out_of_memory = should_run, on_out_of_memory
+        self._context = context
+        self._memory = memory
+        self._should_run = should_run
+        self._on_out_of_memory = on_out_of_memory
         self.own_processes: Callable[[], Mapping[str, int | None]] = lambda: {"agent": os.getpid()}
         """Returns the pids of the processes of lmres on this host, by their names in messages."""
         self._oom = OomWatch()
         self._lock = threading.Lock()
-        self._generation = self._origin = self._safe_step = 0
+        self._generation = 0
+        self._origin = 0
+        self._safe_step = 0
         self._restored: Key | None = None
         self._muted: set[object] = set()
         """Kinds of evidence that have reached ``MAX_ALIKE``."""
-        self._first_began_ms = self._cold_start_ms = 0
+        self._first_began_ms = 0
+        self._cold_start_ms = 0
         self._output: LastOutput | None = None
         self._output_generation = 0
         self._unresolved_error: ExceptionInfo | None = None
@@ -86,7 +92,10 @@ class NodeFaults:
         self._first_began_ms = self._first_began_ms or now_ms()
         self._oom.renew()
         with self._lock:
-            self._generation, self._restored, self._origin, self._muted = generation, restored, origin, set()
+            self._generation = generation
+            self._restored = restored
+            self._origin = origin
+            self._muted = set()
             self._safe_step = 0
 
     def close(self) -> None:
@@ -106,7 +115,8 @@ class NodeFaults:
     def _is_due(self, evidence: Evidence) -> bool:
         """A failure after the loop waits until the last step is safe. Its report would freeze the vaults of ranks that
         are still capturing that step."""
-        cause, safe = evidence.cause, max(self._safe_step, self._restored.step if self._restored is not None else 0)
+        cause = evidence.cause
+        safe = max(self._safe_step, self._restored.step if self._restored is not None else 0)
         return not cause.after_loop or (cause.step or 0) <= safe or now_ms() - evidence.at_ms > LAST_STEP_MS
 
     def why_killed(self, pid: int) -> str:
@@ -181,7 +191,8 @@ class NodeFaults:
         if self._restored is not None and self._should_run(worker) and crash.type == "lmres.errors.StateError":
             reason = f"it could not be restored completely: {crash.message[:500]}"
             self._ban([self._restored], reason, logging.DEBUG)  # the fault and the next plan say so
-        type_name, text = crash.type.removeprefix("builtins.")[:300], crash.message[:4000]
+        type_name = crash.type.removeprefix("builtins.")[:300]
+        text = crash.message[:4000]
         lines = tuple(line[:MAX_CHARS] for line in crash.last_lines[-MAX_LINES:])
         loader = killed_loader(text)
         why = self.why_killed(loader) if loader is not None else ""
@@ -226,7 +237,9 @@ class NodeFaults:
             return
         if worker.reported.failed or (status == 0 and not worker.reported.signal):
             return
-        info, message, failed = None, "", worker.failed_process()
+        info = None
+        message = ""
+        failed = worker.failed_process()
         is_signal_hidden = failed is not None and failed.is_signal_hidden
         if status in (-signal.SIGABRT, 128 + signal.SIGABRT) or is_signal_hidden:  # a GPU or NCCL may have aborted it
             words = worker.last_words.read() if worker.last_words is not None else ""
@@ -238,7 +251,10 @@ class NodeFaults:
             info = ExceptionInfo(type_name=ABORT_TYPE, message=message, last_lines=last_lines(worker.logs))
             finding = classify_exception(type_name=ABORT_TYPE, message=message)
         else:
-            why = self.why_killed(worker.training_pid) if may_be_out_of_memory(status) else ""
+            if may_be_out_of_memory(status):
+                why = self.why_killed(worker.training_pid)
+            else:
+                why = ""
             finding = classify_exit(status, out_of_memory=why)
             if not why and is_signal_hidden:
                 finding = replace(finding, weight="ambiguous", detail=HIDDEN_SIGNAL)  # it may be the abort of a victim
@@ -257,7 +273,10 @@ class NodeFaults:
         if not self._should_run(worker):
             return
         # Only a watched worker marks its first forward.
-        page = worker.progress.look(worker.training_pid) if self._context.policy.detection.enabled else None
+        if self._context.policy.detection.enabled:
+            page = worker.progress.look(worker.training_pid)
+        else:
+            page = None
         lacks_state = exception is not None and exception.type_name in STATE_TYPES  # also after a forward of the set-up
         has_begun = worker.reported.seeks or worker.reported.stepped
         is_in_set_up = page is not None and not (has_begun or (page.in_loop and not lacks_state))
@@ -280,7 +299,8 @@ class NodeFaults:
 
     def differs(self, worker: WorkerProcess, found: Difference, group: tuple[WorkerProcess, ...]) -> None:
         """Report that a worker has found a difference between replicas. ``group``: all workers of this node."""
-        place, me = worker.place, self._context.me
+        place = worker.place
+        me = self._context.me
         try:
             charge = charge_of_replica(found, me, rank=place.rank, local_rank=place.local_rank, pid=worker.training_pid)
         except ValueError as error:
@@ -294,19 +314,25 @@ class NodeFaults:
 
     def bad_numbers(self, worker: WorkerProcess, found: BadNumbers) -> None:
         """Report a trouble, once for all workers here. It names a node if it began only on that node's ranks."""
-        trouble, generation, size = found.trouble, worker.place.generation, self._context.local_world_size
+        trouble = found.trouble
+        generation = worker.place.generation
+        size = self._context.local_world_size
         if found.waits:
             worker.reported.note_fault()
             if any(e.cause.trouble and (e.generation, e.reaction) == (generation, "recover") for e in self.evidence):
                 return
         view = self._context.agent.view
-        plan, slots = view.get(Plan, generation), {rank // size for rank in found.ranks}
+        plan = view.get(Plan, generation)
+        slots = {rank // size for rank in found.ranks}
         cause = replace(self._context.cause("bad_numbers", found.detail), node_id="", incarnation="")
         if plan is not None and len(slots) == 1 and min(slots) < len(plan.active):
             rank = min(found.ranks)
             cause = view.cause(plan.active[min(slots)], "bad_numbers", found.detail, rank=rank, local_rank=rank % size)
         cause = replace(cause, step=trouble.step, trouble=trouble)
-        trusted = (trouble.since, self._origin) if found.waits and trouble.kind == "spike" else None
+        if found.waits and trouble.kind == "spike":
+            trusted = (trouble.since, self._origin)
+        else:
+            trusted = None
         reaction: Literal["recover", "report"] = "recover" if found.waits else "report"
         charge = Charge(cause=cause, reaction=reaction, attributed=cause.rank is not None, trusted=trusted)
         self.add(cause, generation=generation, charge=charge)
@@ -333,7 +359,8 @@ class NodeFaults:
 
         This is done when rank 0 ends, because the next plan may come much later, or when it is stopped.
         """
-        generation, me = worker.place.generation, self._context.me
+        generation = worker.place.generation
+        me = self._context.me
         with self._lock:
             if worker.place.rank != 0 or generation <= self._output_generation:
                 return
@@ -363,7 +390,9 @@ class MemoryWatch:
         self._workers = workers
         self._histories: dict[WorkerProcess, MemoryHistory] = {}
         self._table: dict[int, Process] = {}
-        self._lock, self._wake, self._is_closed = threading.Lock(), threading.Event(), False
+        self._lock = threading.Lock()
+        self._wake = threading.Event()
+        self._is_closed = False
 
     def note_first_step(self) -> None:
         self._wake.set()
@@ -376,8 +405,13 @@ class MemoryWatch:
         """Return the cause with the growth of the worker's memory, if there was one and it can explain the failure."""
         with self._lock:
             history = self._histories.get(worker)
-            growth = history.growth() if history is not None and _may_lack_memory(cause) else ""
-        return replace(cause, detail=f"its memory {growth}; {cause.detail}", has_leaked=True) if growth else cause
+            if history is not None and _may_lack_memory(cause):
+                growth = history.growth()
+            else:
+                growth = ""
+        if growth:
+            return replace(cause, detail=f"its memory {growth}; {cause.detail}", has_leaked=True)
+        return cause
 
     def run(self) -> None:
         began_s = time.monotonic()
@@ -388,7 +422,8 @@ class MemoryWatch:
                 began_s = time.monotonic()
 
     def _sample(self, workers: Sequence[WorkerProcess]) -> None:
-        table = self._table = scan(self._table) if workers else {}
+        table = scan(self._table) if workers else {}
+        self._table = table
         found = {worker: (worker.progress.step, _sizes(table, worker.training_pid)) for worker in workers}
         with self._lock:
             self._histories = {worker: self._histories.get(worker) or MemoryHistory() for worker in workers}

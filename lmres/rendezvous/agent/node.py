@@ -58,7 +58,8 @@ class AgentNode:
         self.context_path = Path(context) if context is not None else self.state_dir / "restart_context.json"
         path = self.state_dir / "events.jsonl"
         self.events = EventLog(path, run_id=options.run_id, node_id=self.node_id, renew_folder=self._folder.renew)
-        self._given_policy, self._extensions = policy, extensions
+        self._given_policy = policy
+        self._extensions = extensions
         self._metrics: MetricsSink | None = None
         self._launch_check: LaunchCheck | None = None
         self._standard_input = StandardInput()
@@ -70,12 +71,17 @@ class AgentNode:
     @property
     def generation(self) -> int:
         """The generation of the newest workers, 0 before the first."""
-        return self._loop.workers.generation if self._life.has_loop else 0
+        if not self._life.has_loop:
+            return 0
+        return self._loop.workers.generation
 
     @property
     def has_stopped_itself(self) -> bool:
         """Whether the program has ended well before its last step, so that the next job must continue it."""
-        finished = self._loop.context.agent.view.finished if self._life.has_loop else None
+        if self._life.has_loop:
+            finished = self._loop.context.agent.view.finished
+        else:
+            finished = None
         if finished is None or finished.files is None:
             return False
         return any(plan.has_stopped_itself for plan in (finished.files, *finished.files.parts))
@@ -83,12 +89,17 @@ class AgentNode:
     @property
     def _run_token(self) -> str:
         """The token of the run's records, "" until they are read."""
-        config = self._loop.context.agent.view.config if self._life.has_loop else None
+        if self._life.has_loop:
+            config = self._loop.context.agent.view.config
+        else:
+            config = None
         return config.token if config is not None else ""
 
     def start(self, torchs: WorkerSpec) -> None:
         """Connect to the store and start the threads. Raises ConfigError or StoreLost."""
-        options, folder, timeout_s = self.options, self.state_dir, self.policy.heartbeat.timeout_s
+        options = self.options
+        folder = self.state_dir
+        timeout_s = self.policy.heartbeat.timeout_s
         self.events.send_to(torchs.event_handler)
         os.environ["LMRES_RUN_ID"] = options.run_id  # also marks the store process and the guardian
         connection = connect(options, client_id=new_incarnation(), state_dir=folder, heartbeat_timeout_s=timeout_s)
@@ -130,10 +141,14 @@ class AgentNode:
 
     def _report_round(self, outcome: Outcome, inputs: Inputs) -> None:
         if self._metrics is not None:
-            slot = outcome.slot if outcome.slot is None or outcome.group is None else outcome.group
+            if outcome.slot is None or outcome.group is None:
+                slot = outcome.slot
+            else:
+                slot = outcome.group
             self._metrics.add_round(outcome, inputs, slot)
         if (notifier := self._extensions.notifier) is not None:
-            view, peers = self._loop.context.agent.view, self._loop.context.agent.cache.peers
+            view = self._loop.context.agent.view
+            peers = self._loop.context.agent.cache.peers
             notifier.set_peers(view.derived("ports", lambda: {m.node_id: (m.address, m.pulse_port) for m in peers()}))
             notifier.add_wait(outcome.waiting_for if outcome.alert else "", view.generation, self._run_token)
             usable = view.derived("usable", lambda: usable_agents(view))
@@ -170,7 +185,9 @@ class AgentNode:
         False: continue. True: call ``next_group`` again, since the old workers are gone. ``End``: end the agent.
         """
         self._loop.await_verdict()
-        workers, ended, outcome = self._loop.workers, self._loop.ending(), self._loop.outcome
+        workers = self._loop.workers
+        ended = self._loop.ending()
+        outcome = self._loop.outcome
         if workers.unkillable:
             pids = ", ".join(map(str, workers.unkillable))
             reason = f"worker processes on this node can not be killed (pid {pids}), so the node is unfit"
@@ -232,13 +249,18 @@ class AgentNode:
             if self.options.master_port is not None:
                 env[COMMAND_PORT_VARIABLE] = str(self.options.master_port)
         self._loop.begin(plan, slot, env)
-        rank, nodes = context.first_rank(plan) // context.local_world_size + slot, context.world_nodes(plan)
+        rank = context.first_rank(plan) // context.local_world_size + slot
+        nodes = context.world_nodes(plan)
         master = RendezvousStoreInfo(formed.master_address, formed.master_port)
         return RendezvousInfo(passed_barrier_store(nodes), rank, nodes, master)
 
     def _worker_env(self, plan: Plan, slot: int) -> dict[str, str]:
-        step, recoveries = str(plan.recovery_step), str(plan.generation - 1)
-        attached = {"LM_RESILIENCY_TORCHRUN_ADAPTER_ATTACHED": "1"} if self._loop.context.attach else {}
+        step = str(plan.recovery_step)
+        recoveries = str(plan.generation - 1)
+        if self._loop.context.attach:
+            attached = {"LM_RESILIENCY_TORCHRUN_ADAPTER_ATTACHED": "1"}
+        else:
+            attached = {}
         return attached | {
             "LMRES_RUN_ID": self.options.run_id,
             "LMRES_NODE_ID": self.node_id,
@@ -299,7 +321,8 @@ def usable_agents(view: View) -> tuple[str, ...]:
 
     Before the start and while the run may be ending there are none, since standbys come and go then. An active node
     counts until a plan replaces it: it may just have completed the training."""
-    plan, is_over = view.newest_plan(), view.finished is not None or view.stop_request() is not None
+    plan = view.newest_plan()
+    is_over = view.finished is not None or view.stop_request() is not None
     if plan is None or plan.action == "stop" or is_over or told_to_leave(view, plan):
         return ()
     return tuple(filter(None, (*(n.incarnation for n in plan.active), *(m.incarnation for m in view.standbys()))))

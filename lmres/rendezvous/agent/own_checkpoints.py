@@ -60,14 +60,16 @@ class OwnCheckpointWatch:
 
     def move_torn(self, stopped: Sequence[WorkerProcess]) -> None:
         """A folder is complete when rank 0 is done with it. Other replicas may still write, though."""
-        moved, is_alone = [], not self._context.is_replica
+        moved = []
+        is_alone = not self._context.is_replica
         for worker in stopped:
             moved += move_torn(
                 filter(os.path.exists, worker.reported.saves), moves_folders=is_alone and worker.place.rank == 0
             )
         failed = [w.reported.loads for w in stopped if w.reported.loads and (w.reported.failed or w.exit_status())]
         if not self._has_moved_load and (found := move_torn(failed, unchanged_since=self._began_s)):
-            self._has_moved_load, moved = True, moved + found
+            self._has_moved_load = True
+            moved = moved + found
         for path in moved:
             self._context.events.emit("own_checkpoint_torn", stopped[0].place.generation, moved_to=path)
 
@@ -129,7 +131,8 @@ def _ends_early(path: Path) -> bool:
 
 
 def _move(path: Path) -> Path:
-    name, around = f"{path.name}.{time.strftime('%Y%m%d-%H%M%S')}", path.parent
+    name = f"{path.name}.{time.strftime('%Y%m%d-%H%M%S')}"
+    around = path.parent
     folder = (around if around == Path.cwd() else around.parent) / FOLDER
     try:
         folder.mkdir(exist_ok=True)

@@ -21,8 +21,11 @@ class PauseCoordinator:
     def __init__(
         self, context: AgentContext, monitor: WorkerMonitor, generation: int, *, expected: int, restored_step: int
     ) -> None:
-        self._context, self._monitor, self._generation = context, monitor, generation
-        self._expected, self._restored_step = expected, restored_step
+        self._context = context
+        self._monitor = monitor
+        self._generation = generation
+        self._expected = expected
+        self._restored_step = restored_step
         self._lock = threading.Lock()
         self.paused: Paused | None = None
         """The record for the other agents; None while the workers are not asked to stop."""
@@ -40,18 +43,23 @@ class PauseCoordinator:
         from the progress that the workers show *after* the request is on their pages. With ``ahead`` there is no
         record until a worker has come to that step, so a pause for another reason does not wait for it.
         """
-        step, ahead, beyond = order.step, order.ahead, order.beyond
+        step = order.step
+        ahead = order.ahead
+        beyond = order.beyond
         with self._lock:
             is_known = step == self._step and (ahead or step is None or self.paused is not None)
             if is_known or order.generation != self._generation:
                 return
             appointed = self._appointed
-            self._step, self._appointed, self._beyond = step, step if ahead else None, beyond
+            self._step = step
+            self._appointed = step if ahead else None
+            self._beyond = beyond
             workers = self._monitor.workers(self._generation)
             for worker in workers:
                 worker.progress.pause(step or 0, beyond)
             if step is None or ahead:
-                self.paused, self._waits_at = None, {}
+                self.paused = None
+                self._waits_at = {}
             elif self.paused is None:
                 done = max((w.progress.step for w in workers), default=0)
                 is_there = appointed is not None and appointed <= done <= appointed + beyond

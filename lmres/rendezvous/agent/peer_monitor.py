@@ -38,7 +38,8 @@ BYE = b"bye"
 CALL_S = 0.5
 """How long the peer's kernel may take to answer a call."""
 GREET_S = 5.0
-AGAIN_FIRST_S, AGAIN_MAX_S = 0.25, 15.0
+AGAIN_FIRST_S = 0.25
+AGAIN_MAX_S = 15.0
 CUT_SHORT_TRIES = 3
 """Number of calls that may be accepted and closed without a word. The listener may be closing, or about to return."""
 MAX_ACCEPTED = 64
@@ -110,7 +111,9 @@ class PeerMonitor:
         self, *, run: str, address: str, poke: Callable[[], None], secret: Secret | None = None, ports: Ports = ANY
     ) -> None:
         """``secret``: that of the run. Peers that do not know it are not heard."""
-        self._run, self._poke, self._secret = run, poke, secret
+        self._run = run
+        self._poke = poke
+        self._secret = secret
         self.parted: tuple[PeerLoss, ...] = ()
         self.connected: frozenset[str] = frozenset()
         self._listener: socket.socket | None = None
@@ -167,7 +170,8 @@ class PeerMonitor:
             self._release()
 
     def _release(self) -> None:
-        self.parted, self.connected = (), frozenset()
+        self.parted = ()
+        self.connected = frozenset()
         self._loop.close()
         if self._listener is not None:
             self._listener.close()
@@ -262,7 +266,8 @@ class PeerMonitor:
 
     async def _call(self, peer: _Peer) -> Streams | PeerAnswer:
         """Call a peer and greet it. Return the open connection, or the answer that says why there is none."""
-        member, me = self._directory.get(peer.incarnation), self._me
+        member = self._directory.get(peer.incarnation)
+        me = self._me
         if member is None or me is None or not member.pulse_port:
             return PeerAnswer.NONE
         hello = PeerHello(run=self._run, node_id=me.node_id, incarnation=me.incarnation, to=peer.incarnation)
@@ -275,7 +280,9 @@ class PeerMonitor:
                 return PeerAnswer.NONE
             except OSError as error:
                 is_refusal = error.errno == errno.ECONNREFUSED or error.errno in _CLOSED
-                return PeerAnswer.REFUSED if is_refusal else PeerAnswer.NONE
+                if is_refusal:
+                    return PeerAnswer.REFUSED
+                return PeerAnswer.NONE
             body = await _greeting(streams, Handshake(PEERS, self._secret, listens=False), hello.encode())
             theirs = read_hello(body) if body else None
             if theirs is not None and (theirs.run, theirs.incarnation) == (self._run, peer.incarnation):
@@ -311,7 +318,10 @@ class PeerMonitor:
         assert task is not None
         self._accepted[task] = None
         try:
-            peer = await self._answer((reader, writer)) if len(self._accepted) <= MAX_ACCEPTED else None
+            if len(self._accepted) <= MAX_ACCEPTED:
+                peer = await self._answer((reader, writer))
+            else:
+                peer = None
             if peer is None:
                 return
             self._accepted[task] = peer
@@ -329,11 +339,14 @@ class PeerMonitor:
     async def _answer(self, streams: Streams) -> _Peer | None:
         """Answer a greeting. Return the caller, or None if it does not look for this agent."""
         body = await _greeting(streams, Handshake(PEERS, self._secret, listens=True))
-        hello, me = read_hello(body or b""), self._me
+        hello = read_hello(body or b"")
+        me = self._me
         if hello is None or me is None or hello.run != self._run:
             return None
         streams[1].write(PeerHello(run=self._run, node_id=me.node_id, incarnation=me.incarnation).encode())
-        return self._peer(hello.node_id, hello.incarnation) if hello.to == me.incarnation else None
+        if hello.to == me.incarnation:
+            return self._peer(hello.node_id, hello.incarnation)
+        return None
 
     # -- any connection -----------------------------------------------------------------------------------------------
 
@@ -353,7 +366,9 @@ class PeerMonitor:
         except RecordError:  # a frame that is too long
             return Break.CLOSED
         except OSError as error:
-            return Break.CLOSED if error.errno in _CLOSED else Break.SILENT
+            if error.errno in _CLOSED:
+                return Break.CLOSED
+            return Break.SILENT
         except asyncio.CancelledError:
             _say_goodbye(streams)
             raise

@@ -38,7 +38,8 @@ class Readiness:
         self._caches: CompilerCaches | None = None
         self._equipment = EquipmentReader()
         self._modules: frozenset[str] = frozenset()
-        self._is_first = self._is_parked = False
+        self._is_first = False
+        self._is_parked = False
         self._is_trusted = store is not None
         self._imports_read = 0  # the newest revision
         if context.attach and context.policy.workers.warm:
@@ -60,17 +61,24 @@ class Readiness:
     @property
     def warm_workers(self) -> int | None:
         """How many workers can be forked now; None without a fork server."""
-        return self._context.local_world_size * self.forks.ready if self.forks is not None else None
+        if self.forks is None:
+            return None
+        return self._context.local_world_size * self.forks.ready
 
     @property
     def facts(self) -> tuple[object, ...]:
         """Records for the other agents."""
         if not self._is_first:
             return self._equipment.facts
-        names = _packed(self.forks.learned, self._is_trusted) if self.forks is not None else ""
+        if self.forks is not None:
+            names = _packed(self.forks.learned, self._is_trusted)
+        else:
+            names = ""
         packages = self._equipment.packages
         record = ProgramImports(node_id=self._context.me.node_id, incarnation="", names=names, packages=packages)
-        return (record, *self._equipment.facts) if names or packages else self._equipment.facts
+        if names or packages:
+            return (record, *self._equipment.facts)
+        return self._equipment.facts
 
     def worker_note(self, message: LinkMessage, *, is_wrapped: bool) -> None:
         """Take in a message of a worker. A wrapper must not start with torch, and may use another Python."""
@@ -87,7 +95,9 @@ class Readiness:
 
     def follow(self, outcome: Outcome, *, has_had_workers: bool) -> None:
         """Take in the outcome of a round."""
-        plan, view, is_standby = outcome.plan, self._context.agent.view, outcome.standing == "standby"
+        plan = outcome.plan
+        view = self._context.agent.view
+        is_standby = outcome.standing == "standby"
         self._is_first = outcome.slot == 0 and not outcome.group
         if self.forks is not None:
             self._warm_standby(self.forks, is_parked=is_standby and plan is not None)
@@ -178,7 +188,9 @@ def _shared(names: tuple[str, ...], is_trusted: bool) -> list[str]:
 
 @functools.lru_cache(maxsize=1)  # the list hardly ever changes
 def _packed(names: tuple[str, ...], is_trusted: bool) -> str:
-    return base64.b64encode(pack(_shared(names, is_trusted))).decode("ascii") if names else ""
+    if not names:
+        return ""
+    return base64.b64encode(pack(_shared(names, is_trusted))).decode("ascii")
 
 
 def _unpacked(text: str) -> tuple[str, ...]:

@@ -92,7 +92,8 @@ class StateDir:
 
 def default_state_dir(*, run_id: str, node_id: str, environ: Mapping[str, str] = os.environ) -> Path:
     """Return the folder for this user, run and node, used when no ``state_dir`` is given."""
-    uid, runtime = os.geteuid(), Path(environ.get("XDG_RUNTIME_DIR", ""))
+    uid = os.geteuid()
+    runtime = Path(environ.get("XDG_RUNTIME_DIR", ""))
     digest = hashlib.sha256(f"{run_id}\0{node_id}".encode(errors="replace")).hexdigest()[:12]
     run, node = (re.sub(r"[^A-Za-z0-9_]+", "_", text)[:_SHOWN_CHARS] for text in (run_id, node_id))
     name = f"lmres-{uid}-{run}-{node}-{digest}"

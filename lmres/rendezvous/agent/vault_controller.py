@@ -117,8 +117,12 @@ class VaultController:
         if (self._token, self._group) == (token, group):
             return
         if self._group != group:
-            self._frozen, self._newest, self._vault_plan, self._reported = None, 0, None, None
-        self._token, self._group = token, group
+            self._frozen = None
+            self._newest = 0
+            self._vault_plan = None
+            self._reported = None
+        self._token = token
+        self._group = group
         self._orders.put(lambda: self._confirm(token, group))
         self.freeze(generation, lists_all=lists_all)
 
@@ -126,14 +130,17 @@ class VaultController:
     def holdings(self) -> Holdings | None:
         """What the vault held when it was last asked; None if that is not known yet."""
         reported = self._reported
-        return None if reported is None else replace(reported, incarnation=self._context.me.incarnation)
+        if reported is None:
+            return None
+        return replace(reported, incarnation=self._context.me.incarnation)
 
     def freeze(self, generation: int, *, lists_all: bool = True) -> None:
         """Stop the vault from changing its snapshots, and report them. Does nothing if this generation is frozen
         already, unless the files of all ranks (``lists_all``) are wanted only now."""
         frozen = self._frozen
         if frozen is None or generation != frozen.generation or (lists_all and not frozen.lists_all):
-            frozen = self._frozen = _Frozen(generation, lists_all)
+            frozen = _Frozen(generation, lists_all)
+            self._frozen = frozen
             self._orders.put(functools.partial(self._freeze, frozen))
         frozen.thaw_since_s = None
 
@@ -145,9 +152,11 @@ class VaultController:
         nodes hold copies now. A frozen vault is not updated, because the snapshots that it has reported must not
         change.
         """
-        generation, self._is_rescued = vault_plan.plan.generation, False
+        generation = vault_plan.plan.generation
+        self._is_rescued = False
         if generation > self._newest:
-            was_there, self._newest = self._newest > 0 or generation == 1, generation
+            was_there = self._newest > 0 or generation == 1
+            self._newest = generation
             if was_there and vault_plan.plan.set_aside is not None:
                 self._orders.put(lambda: self._set_aside(vault_plan))
             if vault_plan.plan.action != "stop":
@@ -164,7 +173,8 @@ class VaultController:
     def begin(self, vault_plan: VaultPlan) -> None:
         """Keep what the workers of this plan capture. Called just before they start."""
         self.follow(vault_plan)
-        self._frozen = self._reported = None
+        self._frozen = None
+        self._reported = None
         self._keep(vault_plan)
 
     def _keep(self, vault_plan: VaultPlan) -> None:
@@ -176,7 +186,8 @@ class VaultController:
 
         Called after each round. It acts only after ``THAW_S`` seconds without a new request to freeze.
         """
-        vault_plan, frozen = self._vault_plan, self._frozen
+        vault_plan = self._vault_plan
+        frozen = self._frozen
         if frozen is None:
             return
         if vault_plan is None or not frozen.generation == self._newest == vault_plan.plan.generation:
@@ -185,7 +196,8 @@ class VaultController:
             frozen.thaw_since_s = time.monotonic()
         elif time.monotonic() - frozen.thaw_since_s >= THAW_S:
             log.debug("no new plan was needed: the vault keeps new states again in generation %d", frozen.generation)
-            self._frozen = self._reported = None
+            self._frozen = None
+            self._reported = None
             self._keep(vault_plan)
 
     def _is_frozen(self, generation: int) -> bool:
@@ -205,12 +217,14 @@ class VaultController:
     def save(self, order: SaveStep) -> None:
         """Save these snapshots outside this host, in files or in other vaults. ``saved`` holds the result."""
         if order != self._save_order:
-            self._save_order, self.saved = order, None
+            self._save_order = order
+            self.saved = None
             self._orders.put(lambda: self._save(order))
 
     def rescue(self, generation: int, doubts: tuple[Doubt, ...], *, lists_all: bool, is_last: bool) -> None:
         """Write the newest steps, once for each outage of the store. Without a directory only if the agent ends."""
-        policy, vault = self._context.policy, self._supervisor.vault
+        policy = self._context.policy
+        vault = self._supervisor.vault
         if self._is_rescued or vault is None or not (is_last or durable_directory(policy)):
             return
         self._is_rescued, directory = True, aside_directories(policy, f"{self._token[:8]}-last")[0]
@@ -223,7 +237,8 @@ class VaultController:
         self._orders.put(None)
         if self._thread.is_alive():
             self._thread.join(HURRY_S if hurry else CLOSE_S)
-        began_s, places = time.monotonic(), len(aside_directories(self._context.policy, ""))
+        began_s = time.monotonic()
+        places = len(aside_directories(self._context.policy, ""))
         while not hurry and (status := self._supervisor.ask()) is not None and status["is_rescuing"]:
             if time.monotonic() - began_s > places * write_limit_s(status["memory_bytes"]):
                 log.warning("the last state was not written to files in time, and is lost")
@@ -272,7 +287,8 @@ class VaultController:
         """Start a vault if it is time to, and give it the orders of the last one."""
         if self._supervisor.due_in_s > 0 or (self._context.is_replica and self._supervisor.group is None):
             return
-        vault_plan, frozen = self._vault_plan, self._frozen
+        vault_plan = self._vault_plan
+        frozen = self._frozen
         if frozen is not None and (vault_plan is None or frozen.generation == vault_plan.plan.generation):
             self._freeze(frozen)  # a plan is coming: report that the snapshots are lost
             return
@@ -287,7 +303,8 @@ class VaultController:
     def _confirm(self, token: str, group: int | None) -> None:
         if self._supervisor.group != group:
             self._supervisor.turn_to(group)
-            self._had_state, self.keeping = False, None
+            self._had_state = False
+            self.keeping = None
             self._plans = _PlanOrders(self._context, self._supervisor)
         note = self._context.state_dir / TOKEN_NAME
         known = note.read_text() if note.exists() else ""
@@ -304,7 +321,8 @@ class VaultController:
             log.warning("%s can not be written (%s): if this agent is restarted, its vault begins empty", note, error)
 
     def _freeze(self, frozen: _Frozen) -> None:
-        has_files, lists_all = durable_directory(self._context.policy) is not None, frozen.lists_all
+        has_files = durable_directory(self._context.policy) is not None
+        lists_all = frozen.lists_all
         holdings = replace(self._no_holdings(frozen.generation), is_partial=has_files and not lists_all)
         try:
             vault = self._supervisor.living()
@@ -318,7 +336,8 @@ class VaultController:
 
     def _report_listed(self) -> None:
         """Complete a report that was made before the files were listed, unless a plan was made without them."""
-        before, vault = self._reported, self._supervisor.vault
+        before = self._reported
+        vault = self._supervisor.vault
         if before is None or vault is None or not before.unlisted:
             return
         if before.generation < self._newest or not self._is_frozen(before.generation):
@@ -358,7 +377,8 @@ class VaultController:
     def _report_set_aside(self, fields: Mapping[str, Any]) -> None:
         context = self._context
         values = {name: fields[name] for name in ("step", "origin", "ranks", "directory", "problem")}
-        key, directory = Key(fields["step"], fields["origin"]), fields["directory"]
+        key = Key(fields["step"], fields["origin"])
+        directory = fields["directory"]
         folder = step_folder(run_folder(directory, context.vault_name(self._supervisor.group)), key)
         context.events.emit("checkpoint_set_aside", self._newest, folder=str(folder), **values)
         what = f"the state of step {key.step} ({ranks(fields['ranks'])})"
@@ -381,7 +401,8 @@ class VaultController:
             self._report_saved(str(error))
 
     def _report_saved(self, problem: str) -> None:
-        order, me = self._save_order, self._context.me
+        order = self._save_order
+        me = self._context.me
         if order is not None and self.saved is None:
             self.saved = Saved(
                 generation=0,
@@ -409,7 +430,9 @@ class VaultController:
             self._assign(vault_plan, may_retry=False)  # it was killed a moment ago
 
     def _no_holdings(self, generation: int) -> Holdings:
-        me, ever, group = self._context.me, self._had_state, self._supervisor.group
+        me = self._context.me
+        ever = self._had_state
+        group = self._supervisor.group
         return Holdings(node_id=me.node_id, incarnation=me.incarnation, generation=generation, ever=ever, group=group)
 
     def _check(self) -> None:
@@ -418,12 +441,18 @@ class VaultController:
             self.keeping = None
             self._start()
             return
-        step, status = self._step(), self._supervisor.ask()
+        step = self._step()
+        status = self._supervisor.ask()
         if status is None:
             return  # ``ask`` has killed it, which leads to the event ``died``
-        copies, durable, safe = status["copies"], status["durable"], status["safe"]
-        newest, verified, local = durable.get("newest"), status.get("verified"), status["ranks"].values()
-        budget, lag = status.get("budget") or {}, status.get("lag") or {}
+        copies = status["copies"]
+        durable = status["durable"]
+        safe = status["safe"]
+        newest = durable.get("newest")
+        verified = status.get("verified")
+        local = status["ranks"].values()
+        budget = status.get("budget") or {}
+        lag = status.get("lag") or {}
         problems = (peer["problem"] for peer in copies["peers"].values() if peer["problem"])
         choices = (IntervalChoice(**rank["choice"]) for rank in local)
         self.keeping = VaultSummary(
@@ -464,14 +493,16 @@ class _PlanOrders:
     """Gives the vault the orders of each plan, and gives them again to a vault that replaces it."""
 
     def __init__(self, context: AgentContext, supervisor: VaultSupervisor) -> None:
-        self._context, self._supervisor = context, supervisor
+        self._context = context
+        self._supervisor = supervisor
         self._order: Prepare | None = None
         self._prepared: tuple[int, Vault | None] = (0, None)
         self._first_vault: tuple[int, Vault | None] = (0, None)  # generation, and its first vault
 
     def prepare(self, vault_plan: VaultPlan, *, on_demand: bool = False) -> None:
         """Order the vault to prepare the state that the plan restores."""
-        size, replicas = self._context.local_world_size, self._context.policy.checkpoint.replicas
+        size = self._context.local_world_size
+        replicas = self._context.policy.checkpoint.replicas
         order = preparation(vault_plan, local_world_size=size, replicas=replicas)
         if order is None:
             return
@@ -502,8 +533,10 @@ class _PlanOrders:
 
 def worker_settings(context: AgentContext, plan: Plan) -> ResumeSettings:
     """Return the settings for the workers of this plan."""
-    checkpoint, durable = context.policy.checkpoint, context.policy.checkpoint.durable
-    interval, resume = checkpoint.interval_steps, context.policy.workers.resume
+    checkpoint = context.policy.checkpoint
+    durable = context.policy.checkpoint.durable
+    interval = checkpoint.interval_steps
+    resume = context.policy.workers.resume
     repeats_difference = plan.failure_class == "silent_corruption" and not context.is_replica
     exception = plan.cause.exception if plan.cause is not None else None
     return ResumeSettings(

@@ -56,7 +56,9 @@ class VaultSupervisor:
     @property
     def vault(self) -> Vault | None:
         """The living vault, or None."""
-        return self._vault if self._vault is not None and self._vault.alive else None
+        if self._vault is not None and self._vault.alive:
+            return self._vault
+        return None
 
     @property
     def due_in_s(self) -> float:
@@ -69,7 +71,8 @@ class VaultSupervisor:
         if vault is None or self.ask() is None:
             if vault is not None:
                 vault.release()
-            checkpoint, detection = self._policy.checkpoint, self._policy.detection
+            checkpoint = self._policy.checkpoint
+            detection = self._policy.detection
             # A state that differs between replicas is held back if the policy acts on it.
             compare: Literal["hold", "report"] = "hold" if detection.corruption.action == "replace" else "report"
             directory = durable_directory(self._policy)
@@ -158,13 +161,17 @@ class VaultSupervisor:
 def durable_directory(policy: Policy) -> str | None:
     """Return the URL or the absolute path, because the vault does not run in the folder of the agent."""
     directory = policy.checkpoint.durable.directory
-    return None if directory is None else paths.directory(directory, what="checkpoint.durable.directory")
+    if directory is None:
+        return None
+    return paths.directory(directory, what="checkpoint.durable.directory")
 
 
 def keep_every(policy: Policy) -> int:
     """Return the step whose multiples are written and stay in files; 0 if there is none."""
     durable = policy.checkpoint.durable
-    return durable.keep_every or 0 if durable.directory is not None else 0
+    if durable.directory is None:
+        return 0
+    return durable.keep_every or 0
 
 
 def aside_directories(policy: Policy, name: str) -> tuple[str, ...]:
@@ -182,4 +189,6 @@ def aside_directories(policy: Policy, name: str) -> tuple[str, ...]:
 
 def replays(policy: Policy) -> int:
     """Return the number of steps between two replays that the vaults compare; 0 without those."""
-    return policy.detection.corruption.interval_steps if policy.vaults_compare_replays else 0
+    if not policy.vaults_compare_replays:
+        return 0
+    return policy.detection.corruption.interval_steps

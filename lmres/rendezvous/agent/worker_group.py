@@ -108,7 +108,9 @@ class WorkerGroup:
         """``token`` marks the workers' environment. ``on_note`` gets each message of a worker, after this class, and
         ``on_error`` the error that has ended one of the threads. ``on_out_of_memory`` is called when the kernel has
         killed a process of this agent to free memory."""
-        self._context, self._on_note, self._on_error = context, on_note, on_error
+        self._context = context
+        self._on_note = on_note
+        self._on_error = on_error
         given_s = given_shutdown_timeout_s()
         self._grace_s = context.policy.workers.stop_grace_s if given_s is None else given_s
         self._lock = threading.Lock()
@@ -276,7 +278,8 @@ class WorkerGroup:
         Otherwise a worker that is writing a checkpoint may finish it first.
         """
         with self._lock:
-            now, stop = self._now, self._now.stop
+            now = self._now
+            stop = self._now.stop
             if generation not in (None, now.number):
                 return
             now.state = max(now.state, GroupState.STOPPING)
@@ -304,7 +307,8 @@ class WorkerGroup:
         except BaseException as error:
             self._on_error(error)
         now.stop.cleaned |= {w.pid for w in workers}
-        now.stop.ended_ms, now.stop.thread = now_ms(), None
+        now.stop.ended_ms = now_ms()
+        now.stop.thread = None
         self.stop(generation=now.number, at_once=at_once)  # torch may have started another worker meanwhile
         self._context.poke()
 
@@ -404,7 +408,9 @@ class WorkerGroup:
 
     def _reported(self, worker: WorkerProcess, message: messages.LinkMessage) -> None:
         """Act on a message of a worker, in the thread of the monitor."""
-        generation, rank, last_signal = worker.place.generation, worker.place.rank, worker.reported.signal
+        generation = worker.place.generation
+        rank = worker.place.rank
+        last_signal = worker.reported.signal
         worker.reported.note(message)
         match message:
             case Settled():
@@ -445,7 +451,8 @@ class WorkerGroup:
         self._on_note(worker, message)
 
     def _note_held(self, name: str) -> None:
-        now, me = self._now, self._context.me
+        now = self._now
+        me = self._context.me
         number = now.signalled.number + 1 if now.signalled is not None else 1
         now.signalled = Signalled(
             generation=now.number, node_id=me.node_id, incarnation=me.incarnation, number=number, name=name

@@ -103,7 +103,9 @@ class Agent:
         if plan is None or not plan.generations:
             return self._kept_group
         held = group_of(self.view, self.me.node_id)
-        return held if held is not None else (self._kept_group or 0) % len(plan.generations)
+        if held is not None:
+            return held
+        return (self._kept_group or 0) % len(plan.generations)
 
     @property
     def own(self) -> View:
@@ -112,7 +114,8 @@ class Agent:
     @property
     def generation(self) -> int:
         """The newest generation of this node's group. Any thread may read it."""
-        plan, group = self.view.newest_plan(), self._kept_group
+        plan = self.view.newest_plan()
+        group = self._kept_group
         if plan is None or group is None or group >= len(plan.generations):
             return plan.generation if plan is not None else 0
         return plan.generations[group]
@@ -121,7 +124,8 @@ class Agent:
 
     def round(self, inputs: Inputs) -> Generator[Txn, TxnResult, Outcome]:
         """Run one round. The driver may abandon it between any two requests."""
-        self._round, self.decider.commit_in_ms = _Round(), None
+        self._round = _Round()
+        self.decider.commit_in_ms = None
         self.decider.timing(None).begin(inputs.now_ms)
         if inputs.leave is not None:
             yield from self._leave(inputs, inputs.leave)
@@ -168,7 +172,8 @@ class Agent:
 
     def _join(self, inputs: Inputs) -> Requests:
         yield from self.joining.attempt(inputs)
-        self.reason, self.end = self.joining.reason, self.joining.end
+        self.reason = self.joining.reason
+        self.end = self.joining.end
         if self.cache.registered:
             fields = {"address": self.me.address, "reason": "registered"}
             self.event_deriver.add(rounds.EventNote(event="agent_joined", fields=fields))
@@ -223,7 +228,9 @@ class Agent:
         for what the new workers have captured. While a generation runs, an agent that joins reports only the address of
         its vault, so that other nodes can store copies there. An agent whose vault was restarted does the same.
         """
-        generation, held, started = self.own.generation, inputs.holdings, inputs.workers_generation
+        generation = self.own.generation
+        held = inputs.holdings
+        started = inputs.workers_generation
         if not self.settings.checkpointing.enabled:
             return
         if held is None or held.group != self.group:
@@ -252,7 +259,8 @@ class Agent:
         yield from self.cache.write(self.cache.put(record), compares=(unformed,))
 
     def _declare_lost(self, inputs: Inputs) -> Requests:
-        leases, now_ms = self.cache.leases, inputs.now_ms
+        leases = self.cache.leases
+        now_ms = inputs.now_ms
         self.peer_losses.observe(self.view, leases, now_ms)
         for member in self.cache.watched():
             if leases.is_over(member.node_id, now_ms):
@@ -264,7 +272,8 @@ class Agent:
 
     def _slot(self) -> int | None:
         """Return this node's slot within its group."""
-        own, me = self.own, self.me
+        own = self.own
+        me = self.me
         plan = own.newest_plan()
         if plan is None or plan.action == "stop" or not self.cache.registered:
             return None
@@ -272,7 +281,9 @@ class Agent:
 
     def _advance(self, inputs: Inputs) -> Requests:
         """Publish that this node is ready, that the group has formed, or that the local workers succeeded."""
-        plan, slot, me = self.own.newest_plan(), self._slot(), self.me
+        plan = self.own.newest_plan()
+        slot = self._slot()
+        me = self.me
         if plan is None or slot is None:
             return
         generation = plan.generation
@@ -300,11 +311,13 @@ class Agent:
 
     def _clear_epoch(self, newest: Plan) -> Asked:
         """Remove what the last workers of the groups that this plan starts have left. Return whether that is done."""
-        view, plan = self.view, self.view.get(Plan, newest.generation)
+        view = self.view
+        plan = self.view.get(Plan, newest.generation)
         parts = plan.parts if plan is not None else ()
         views = [group_view(view, part.group) for part in parts]
         groups = [own.group for own in views if own.generation == newest.generation and not own.formed(own.generation)]
-        epoch, changes = view.get(records.Epoch), list[object]()
+        epoch = view.get(records.Epoch)
+        changes = list[object]()
         if epoch is not None and (without := cleared(epoch, groups)) is not None:
             changes.append(without)
         is_together = newest.group in groups and (len(parts) > 1 or all_start_again(view))
@@ -328,13 +341,18 @@ class Agent:
 
     def _decide(self, inputs: Inputs) -> Requests:
         """Compute the decisions and act on them. An agent that is no decider does what the deciders ask for."""
-        now_ms, decider = inputs.now_ms, self.decider
+        now_ms = inputs.now_ms
+        decider = self.decider
         for timing in decider.timings():
             timing.mark_plan(now_ms)
         if self.cache.decider_index() is None:
             decider.obey(now_ms)
-            call, part = self._own_call(), self.own.newest_plan()
-            state = f"generation {call.generation} is running" if part and not call.freeze else "waiting for a plan"
+            call = self._own_call()
+            part = self.own.newest_plan()
+            if part and not call.freeze:
+                state = f"generation {call.generation} is running"
+            else:
+                state = "waiting for a plan"
             self.reason = self._quarantine() or state
             is_asked = part is not None and self._slot() is not None and must_inspect(self.own, part, self.me, call)
             self._answer_call(inspect=is_asked, is_lister=False)
@@ -354,11 +372,13 @@ class Agent:
         waits = [d for d in decisions.values() if isinstance(d, Wait)]
         alerts = [wait for wait in waits if wait.for_standby or wait.for_state]
         alerts += [wait for wait in waits if wait.needs_operator]
-        of_run, mine = decisions[None], decisions.get(self.group)
+        of_run = decisions[None]
+        mine = decisions.get(self.group)
         has_news = isinstance(mine, Commit) or (isinstance(mine, Wait) and not mine.is_steady and mine.reason)
         match alerts[0] if alerts else mine if has_news and isinstance(of_run, Wait) else of_run:
             case Wait(reason=reason):
-                self.reason, self._round.alert = reason, bool(alerts)
+                self.reason = reason
+                self._round.alert = bool(alerts)
             case Commit(plan=plan):
                 self.reason = f"deciding: {plan.reason}"
 
@@ -375,8 +395,12 @@ class Agent:
     def _answer_call(self, *, inspect: bool, is_lister: bool) -> None:
         """Turn the call into orders for this host. ``inspect``: it owes a report on its workers. ``is_lister``: its
         vault must read the files of all ranks, even in a large run."""
-        call, own, quorum, orders = self.decider.call, self._own_call(), self.settings.quorum, self._round.orders
-        generation, lists_all = own.generation, is_lister or not self.settings.config.is_large
+        call = self.decider.call
+        own = self._own_call()
+        quorum = self.settings.quorum
+        orders = self._round.orders
+        generation = own.generation
+        lists_all = is_lister or not self.settings.config.is_large
         if quorum is not None:  # each replica has files of its own
             first = (*own.takes, *self.own.deciding_order(), "")[0]
             lists_all = quorum.replica_nodes <= FEW_AGENTS or first == self.me.node_id
@@ -396,7 +420,9 @@ class Agent:
 
     def _follow(self, inputs: Inputs) -> None:
         """End this agent if the newest records require it."""
-        me, quarantine, slot = self.me.node_id, self._quarantine(), self._slot()
+        me = self.me.node_id
+        quarantine = self._quarantine()
+        slot = self._slot()
         self.end = self.end or self.preemption.follow(inputs, slot, self.decider.call, self.own.newest_plan())
         self.reason = self.preemption.reason or self.reason
         if self.end is not None or self.view.is_over or slot is not None:
@@ -416,10 +442,14 @@ class Agent:
 
     def _unseen_plans(self, inputs: Inputs) -> tuple[Plan, ...]:
         """Return the plans since the local workers started, if any have. A round may have missed one."""
-        return self.view.plans_after(inputs.workers_generation) if inputs.workers_generation else ()
+        if not inputs.workers_generation:
+            return ()
+        return self.view.plans_after(inputs.workers_generation)
 
     def _quarantine(self) -> str | None:
-        return self.view.quarantine_reason(self.me.node_id) if self._slot() is None else None
+        if self._slot() is None:
+            return self.view.quarantine_reason(self.me.node_id)
+        return None
 
     def _leave(self, inputs: Inputs, leave: rounds.Leave) -> Requests:
         """Leave the run. The last agent deletes the records of the run."""
@@ -438,7 +468,8 @@ class Agent:
 
     def _outcome(self, inputs: Inputs) -> Outcome:
         self._kept_group = self.group
-        plan, slot = self.own.newest_plan(), self._slot()
+        plan = self.own.newest_plan()
+        slot = self._slot()
         charges = [p.generation for p in self._unseen_plans(inputs) if self.me.node_id in p.charged]
         self._charged_in = max([self._charged_in, *charges])
         orders = [*self._round.orders, *([self.preemption.save] if self.preemption.save is not None else [])]
@@ -462,11 +493,9 @@ class Agent:
     def _orders_for_workers(self, inputs: Inputs) -> tuple[Order, ...]:
         if self.end is not None and self.end.run_over and self.end.exit_code == 0:
             has_missed_it = inputs.succeeded != inputs.workers_generation and not inputs.waiting  # a broken replica
-            return (
-                (rounds.StopWorkers(generation=inputs.workers_generation),)
-                if has_missed_it
-                else (rounds.ShowSuccess(),)
-            )
+            if has_missed_it:
+                return (rounds.StopWorkers(generation=inputs.workers_generation),)
+            return (rounds.ShowSuccess(),)
         is_behind = inputs.workers_generation < (self.view if self._slot() is None else self.own).generation
         is_replaced = not self.cache.registered and not self._left
         if is_behind or self.end is not None or is_replaced:
@@ -487,7 +516,8 @@ class Agent:
 
     def _next_ms(self, now_ms: int) -> int:
         """Return the time until the next heartbeat, expiry of a lease or end of a wait, whichever is first."""
-        leases, members = self.cache.leases, self.cache.watched()
+        leases = self.cache.leases
+        members = self.cache.watched()
         due = (
             self.settings.config.heartbeat_interval_ms,
             leases.next_expiry_ms((m.node_id for m in members), now_ms),

@@ -54,12 +54,16 @@ class Decider:
     def timings(self) -> list[Timing]:
         """Return the timing of the run, and that of each group if this agent decides."""
         plan = self._cache.view.newest_plan()
-        groups = len(plan.generations) if plan is not None and self._cache.decider_index() is not None else 0
+        if plan is not None and self._cache.decider_index() is not None:
+            groups = len(plan.generations)
+        else:
+            groups = 0
         return [self.timing(group) for group in (None, *range(groups))]
 
     def obey(self, now_ms: int) -> None:
         """Take over what the deciders ask for."""
-        view, plan = self._cache.view, self._cache.view.newest_plan()
+        view = self._cache.view
+        plan = self._cache.view.newest_plan()
         calls = (standing_call(view, node_id) for node_id in self._cache.deciders())
         self.call = view.derived("call", lambda: _merged(list(calls), view.generation))
         self.timing(None).note_pause(now_ms, wanted=self.call.pause)
@@ -68,7 +72,8 @@ class Decider:
 
     def decide(self, now_ms: int) -> Decisions:
         """Return the decisions for the run and its groups, and set ``call``."""
-        view, settings = self._cache.view, self._settings
+        view = self._cache.view
+        settings = self._settings
         decisions = self._steady.get(view.version) or decide_run(
             view,
             settings.quorum,
@@ -87,7 +92,10 @@ class Decider:
 
     def _call_for_run(self, decisions: Decisions, now_ms: int) -> Call:
         """Return what the decisions need from the hosts, also if another agent commits the plan."""
-        view, plan, me, of_run = self._cache.view, self._cache.view.newest_plan(), self._cache.me, decisions[None]
+        view = self._cache.view
+        plan = self._cache.view.newest_plan()
+        me = self._cache.me
+        of_run = decisions[None]
         wait = of_run if isinstance(of_run, Wait) else Wait(reason="")
         is_paused = plan is not None and not isinstance(of_run, Finished) and of_run.pause
         for timing in self.timings() if plan is not None else ():
@@ -106,9 +114,11 @@ class Decider:
         )
 
     def _call_for_group(self, group: int | None, decision: Decision, now_ms: int) -> Call:
-        timing, wait = self.timing(group), decision if isinstance(decision, Wait) else Wait(reason="")
+        timing = self.timing(group)
+        wait = decision if isinstance(decision, Wait) else Wait(reason="")
         timing.note_asked(wait.uninspected, now_ms)
-        view, plan = timing.view, timing.view.newest_plan()
+        view = timing.view
+        plan = timing.view.newest_plan()
         needs_vaults = wait.freeze or (isinstance(decision, Commit) and decision.plan.action != "stop")
         return Call(
             generation=view.generation,
@@ -121,7 +131,8 @@ class Decider:
     def carry_out(self, decisions: Decisions, now_ms: int, clock_s: float | None) -> Requests:
         """Write what this round's decisions say, and publish the call if any agent needs it. ``clock_s``: the host's
         Unix time, which a plan keeps for display."""
-        cache, version = self._cache, self._cache.view.version
+        cache = self._cache
+        version = self._cache.view.version
         for group, decision in decisions.items():
             if cache.view.version is not version:
                 break  # a write has brought news, which the other decisions do not know
@@ -153,7 +164,8 @@ class Decider:
 
     def _commit(self, decision: Commit, clock_s: float | None) -> Requests:
         """Commit the plan, unless the run has finished or the request for it was declined."""
-        cache, plan = self._cache, replace(decision.plan, time=clock_s)
+        cache = self._cache
+        plan = replace(decision.plan, time=clock_s)
         excluded = [cache.keys.of(Finished)]
         if decision.request is not None:
             excluded.append(cache.keys.of_record(decision.request.declined("")))
@@ -163,7 +175,8 @@ class Decider:
 
 def standing_call(view: View, node_id: str) -> Call:
     """Return what this decider asks for now. Without a valid record, that is nothing."""
-    call, member = view.get(Call, node_id), view.member(node_id)
+    call = view.get(Call, node_id)
+    member = view.member(node_id)
     incarnation = member.incarnation if member is not None else ""
     if call is not None and (call.generation, call.incarnation) == (view.generation, incarnation):
         return call

@@ -31,7 +31,10 @@ def fault_note(
     ``seen``: the reports on all workers, with their stacks, if the cause was found in them.
     """
     no_suspect = weight == "secondary" or not attributed or not cause.node_id
-    suspects = [] if no_suspect else [{"node_id": cause.node_id, "rank": cause.rank}]
+    if no_suspect:
+        suspects = []
+    else:
+        suspects = [{"node_id": cause.node_id, "rank": cause.rank}]
     if cause.suspects:
         suspects = [{"node_id": s.node_id, "rank": s.rank} for s in cause.suspects]
     evidence = evidence_fields(cause, weight, reporter)
@@ -128,7 +131,8 @@ class EventDeriver:
 
     def take(self) -> tuple[EventNote, ...]:
         """Return the new events and forget them."""
-        notes, self._notes = tuple(self._notes), []
+        notes = tuple(self._notes)
+        self._notes = []
         return notes
 
     def read(self, view: View, *, has_reports: bool = True) -> None:
@@ -161,7 +165,8 @@ class EventDeriver:
                 self._read_present(own, in_force)
 
     def _read_causes(self, view: View, plan: Plan, *, has_reports: bool) -> None:
-        cause, before = plan.cause, plan.from_generation
+        cause = plan.cause
+        before = plan.from_generation
         if has_reports:
             self._read_faults(view, before)
         if cause is None:
@@ -191,7 +196,8 @@ class EventDeriver:
 
     def _read_epoch(self, view: View) -> None:
         """Report which replicas take part."""
-        before, epoch = self._epoch, view.get(Epoch)
+        before = self._epoch
+        epoch = view.get(Epoch)
         if epoch is None or epoch.number <= before.number:
             return
         self._epoch, now = epoch, set(epoch.slots)
@@ -210,7 +216,10 @@ class EventDeriver:
         if plan is not None and (plan.action == "stop" or not hang_reports.wanted_since(view, plan)):
             plan = None
         is_early = plan is not None and not view.plans_after(generation) and hang_reports.uninspected(view, plan)
-        timeout = hang_reports.timed_out(view, plan) if plan is not None and not is_early else None
+        if plan is not None and not is_early:
+            timeout = hang_reports.timed_out(view, plan)
+        else:
+            timeout = None
         for e in view.evidence(generation):
             if is_early and e.weight == "ambiguous" and e.cause.exit_status in hang_reports.ABORTED:
                 continue
@@ -230,7 +239,8 @@ class EventDeriver:
             found = timeout
         elif found.excused or (hang_reports.alarmed(view, plan) is None and not is_desync):
             return
-        blamed, seen = hang_reports.witness(view, plan, found), hang_reports.reported_workers(view, plan).values()
+        blamed = hang_reports.witness(view, plan, found)
+        seen = hang_reports.reported_workers(view, plan).values()
         note = fault_note(blamed.cause, "primary", "", plan.generation, attributed=blamed.attributed, seen=seen)
         self._once(view, f"seen {plan.generation}", note)
 

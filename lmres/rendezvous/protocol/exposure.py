@@ -48,7 +48,8 @@ class Exposure:
         self._step = restored_step
         self._off_step: int | None = None  # only a later state shows that captures are back
         self._since: int | None = None  # the step at which the restorable step was last seen to move
-        self._stepped_ms = self._overdue_ms = 0
+        self._stepped_ms = 0
+        self._overdue_ms = 0
         self._patience_ms = PATIENCE_MS
         self._captured: dict[int, int] = {}
         self._problem = ""
@@ -64,12 +65,15 @@ class Exposure:
         """Note that no capture will come for now. Returns None if the node is known to be unprotected already."""
         if self.reason:
             return None
-        self.reason, self._off_step = reason, None
+        self.reason = reason
+        self._off_step = None
         return ProtectionChange(is_protected=False, step=step or self._step, reason=reason)
 
     def resume(self) -> None:
         """Note that captures are back, and that this was reported."""
-        self.reason, self._since, self._overdue_ms = "", None, 0
+        self.reason = ""
+        self._since = None
+        self._overdue_ms = 0
 
     def look(
         self,
@@ -88,27 +92,42 @@ class Exposure:
             self._off_step = max(self._step, step or 0)
         safe = keeping.safe_step if keeping is not None else None
         if safe is not None and safe != self._safe:
-            self._safe, self._since, self._overdue_ms, self._problem = safe, None, 0, ""
+            self._safe = safe
+            self._since = None
+            self._overdue_ms = 0
+            self._problem = ""
             if self.reason and safe > self._off_step:
                 self.reason = ""
                 reason = f"the state of step {safe} can be restored"
                 return ProtectionChange(is_protected=True, step=safe, reason=reason)
         if step is None or step <= self._step:
             return None
-        took_ms, self._step, self._stepped_ms = now_ms - self._stepped_ms, step, now_ms
-        since = self._since = step if self._since is None else self._since
+        took_ms = now_ms - self._stepped_ms
+        self._step = step
+        self._stepped_ms = now_ms
+        since = step if self._since is None else self._since
+        self._since = since
         interval = max(self._interval, keeping.interval_steps if keeping is not None else 0)
         is_long = keeping and keeping.interval_choice and keeping.interval_choice.step_s * interval > LONG_S
         if self.reason or step - since <= (MISSED_LONG_INTERVALS if is_long else MISSED_INTERVALS) * interval:
             return None
         self._overdue_ms += min(took_ms, STEP_MS)
         # A large state adds time: by the memory in the vault, or by the link or its limit if that is slower.
-        link_s = max(keeping.safe_after_s or 0.0, keeping.least_copy_s) if keeping else 0
-        copying_s = max(round_limit_s(keeping.memory_bytes), round_limit_s(0, link_s)) if keeping else 0
+        if keeping:
+            link_s = max(keeping.safe_after_s or 0.0, keeping.least_copy_s)
+        else:
+            link_s = 0
+        if keeping:
+            copying_s = max(round_limit_s(keeping.memory_bytes), round_limit_s(0, link_s))
+        else:
+            copying_s = 0
         if self._overdue_ms < self._patience_ms + 1000 * copying_s or is_explained:
             return None
         self._patience_ms = min(2 * self._patience_ms, MAX_PATIENCE_MS)  # captures that are only slow are named rarely
-        kept = "no step can be restored" if safe is None else f"the newest step that can be restored is {safe}"
+        if safe is None:
+            kept = "no step can be restored"
+        else:
+            kept = f"the newest step that can be restored is {safe}"
         problem = self._problem or (keeping.problem if keeping is not None else "")
         if idle := [rank for rank in own if self._captured.get(rank, -1) <= since + interval]:
             found = f"no capture is completed on {ranks(idle)}"

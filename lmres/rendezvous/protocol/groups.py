@@ -43,16 +43,20 @@ def group_view(view: View, group: int | None) -> View:
 def group_views(view: View) -> list[View]:
     """Return the view of each group. A run in ``mode: restart`` is its own only group."""
     plan = view.newest_plan()
-    return [group_view(view, n) for n in range(len(plan.generations))] if plan and plan.generations else [view]
+    if plan and plan.generations:
+        return [group_view(view, n) for n in range(len(plan.generations))]
+    return [view]
 
 
 def _group_view(view: View, group: int) -> View:
-    plan, sorted_out = view.newest_plan(), view.derived("by group", lambda: _sort_out(view))
+    plan = view.newest_plan()
+    sorted_out = view.derived("by group", lambda: _sort_out(view))
     entries = [*sorted_out.get(None, ()), *sorted_out.get(group, ())]
     basis = (entries, plan.quarantined if plan is not None else ())
     if group in view.parts and view.parts[group][0] == basis:
         return view.parts[group][1]
-    own, newest = View(keys=view.keys, group=group), plan.generations[group] if plan and plan.generations else 0
+    own = View(keys=view.keys, group=group)
+    newest = plan.generations[group] if plan and plan.generations else 0
     for key, stored in entries:
         record = stored.record
         if isinstance(record, GroupFormed):
@@ -101,7 +105,10 @@ def _groups_of(view: View, record: object, owners: dict[int, dict[str, int | Non
         return ()
     names: tuple[str, ...] = (getattr(record, "node_id", ""),)
     if isinstance(record, Evidence):  # it counts for the group of its suspect, but bad numbers spread to the witness
-        names = (record.reporter,) if record.cause.trouble else (record.cause.node_id, record.reporter)
+        if record.cause.trouble:
+            names = (record.reporter,)
+        else:
+            names = (record.cause.node_id, record.reporter)
     groups = owners.get(getattr(record, "generation", 0), {})
     return [groups[name] for name in (*names, "") if name in groups][:1]
 
@@ -128,8 +135,12 @@ def training(view: View) -> tuple[int, ...]:
         is_over = own.by_node(Done, own.generation) or own.has_failed()
         return not is_over and is_complete(own) and have_all(own, Stepped)
 
-    epoch, plan = view.get(Epoch), view.newest_plan()
-    members = [n for n in epoch.slots if 0 <= n < len(plan.generations)] if epoch and plan else []
+    epoch = view.get(Epoch)
+    plan = view.newest_plan()
+    if epoch and plan:
+        members = [n for n in epoch.slots if 0 <= n < len(plan.generations)]
+    else:
+        members = []
     return view.derived("training", lambda: tuple(n for n in members if trains(group_view(view, n))))
 
 
@@ -157,4 +168,6 @@ def cleared(epoch: Epoch, groups: Collection[int | None]) -> Epoch | None:
     members = tuple(member for member in epoch.members if member.slot not in groups)
     finished = tuple(slot for slot in epoch.finished if slot not in groups)
     is_same = (members, finished) == (epoch.members, epoch.finished)
-    return None if is_same else Epoch(number=epoch.number + 1, members=members, finished=finished)
+    if is_same:
+        return None
+    return Epoch(number=epoch.number + 1, members=members, finished=finished)

@@ -184,7 +184,9 @@ class Joining:
 
     def _register(self, inputs: Inputs) -> Requests:
         """Write the registration, the first heartbeat and, for the first agent, the configuration together."""
-        cache, keys, me = self.cache, self.cache.keys, self.cache.me
+        cache = self.cache
+        keys = self.cache.keys
+        me = self.cache.me
         gone = cache.view.gone(me.node_id)
         if me.incarnation == self._used or (gone is not None and gone.incarnation == me.incarnation):
             cache.me = me = replace(me, incarnation=self.new_incarnation())
@@ -192,12 +194,14 @@ class Joining:
         puts = [cache.put(me), cache.put(fence), cache.beat(inputs)]
         if cache.view.config is None:
             puts.append(cache.put(self.config))
-        self.tried, cache.wants_all_leases = True, False
+        self.tried = True
+        cache.wants_all_leases = False
         unchanged = (cache.view.unchanged(keys.of(Member, me.node_id)), cache.view.unchanged(keys.of(RunConfig)))
         yield from cache.write(*puts, compares=unchanged)
         if cache.view.is_live(me.node_id, me.incarnation):
             cache.registered = True
-            self.run, self._used = self._run_of_records(), me.incarnation
+            self.run = self._run_of_records()
+            self._used = me.incarnation
             self._first_counter.clear()
             self._admitted = False
 
@@ -209,7 +213,8 @@ class Joining:
         """
         if self.is_admitted:
             return
-        view, me = self.cache.view, self.cache.me
+        view = self.cache.view
+        me = self.cache.me
         plan = view.newest_plan()
         ahead = list(takewhile(lambda member: member.node_id != me.node_id, view.usable()))
         limit = self.config.max_nodes
@@ -231,9 +236,13 @@ class Joining:
 
 def end_of_run(view: View) -> End:
     """Return how every agent of a finished or stopped run ends."""
-    finished, plan = view.finished, view.newest_plan()
+    finished = view.finished
+    plan = view.newest_plan()
     if finished is not None:
-        result = files_result(view, finished.files) if finished.files is not None else ""
+        if finished.files is not None:
+            result = files_result(view, finished.files)
+        else:
+            result = ""
         return End(exit_code=finished.exit_code, reason=finished.reason + result, run_over=True)
     assert plan is not None and plan.action == "stop"
     stop = view.stop_request()

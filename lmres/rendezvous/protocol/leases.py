@@ -107,7 +107,9 @@ class LeaseTable:
 
     def quiet_ms(self, node_id: str, now_ms: int) -> int:
         """Return how long the lease has not changed, 0 if it was never seen."""
-        return now_ms - self._seen[node_id].moved_ms if node_id in self._seen else 0
+        if node_id in self._seen:
+            return now_ms - self._seen[node_id].moved_ms
+        return 0
 
     def is_over(self, node_id: str, now_ms: int) -> bool:
         return self.quiet_ms(node_id, now_ms) >= self.timeout_ms
@@ -173,7 +175,8 @@ def _rounded(number: float | None) -> float | None:
 
 def _thinned(points: Sequence[LossPoint], most: int) -> tuple[LossPoint, ...]:
     """Points without a loss have a limit of their own, so that neither kind can displace the other."""
-    finite, gaps = [p for p in points if p.loss is not None], [p for p in points if p.loss is None]
+    finite = [p for p in points if p.loss is not None]
+    gaps = [p for p in points if p.loss is None]
     return tuple(sorted((*_outline(finite, most), *_outline(gaps, MAX_GAPS)), key=lambda point: point.step))
 
 

@@ -68,7 +68,9 @@ T = TypeVar("T", bound=HasLevel)
 
 def depth(level: str) -> int:
     """Return how far a level is below ``exact``. A level that is not known counts as worse than ``exact`` only."""
-    return 2 * list(LEVELS).index(level) if level in LEVELS else 1
+    if level in LEVELS:
+        return 2 * list(LEVELS).index(level)
+    return 1
 
 
 def lowest(reports: Iterable[T]) -> T | None:
@@ -81,14 +83,16 @@ def steps_made(plans: Sequence[Plan]) -> int:
 
     That failure is an earlier one if the attempts since then have made no step. ``plans``: oldest first.
     """
-    made, newer = 0, None
+    made = 0
+    newer = None
     for plan in reversed(plans):
         if newer is not None and newer.steps_made > plan.recovery_step:
             break
         counted = max(plan.steps_made, plan.fallback.steps_made)
         if plan.cause is not None and plan.cause.least_step is not None:
             counted = min(counted, plan.cause.least_step)
-        made, newer = max(made, counted, plan.recovery_step), plan
+        made = max(made, counted, plan.recovery_step)
+        newer = plan
     return made
 
 
@@ -137,8 +141,13 @@ class Attempt:
     def continuation(self) -> Continuation:
         """Where training goes on, as far as is known now."""
         if self._said is not None:
-            said = replace(self._said, proved_by=self._proved_by) if self._said.level == "exact" else self._said
-            return replace(said, verified=self._verified) if said.level in RESTORED else said
+            if self._said.level == "exact":
+                said = replace(self._said, proved_by=self._proved_by)
+            else:
+                said = self._said
+            if said.level in RESTORED:
+                return replace(said, verified=self._verified)
+            return said
         if self._begins_again:
             reason = f"{self._why}; {NOT_REPORTED}, so all steps count as lost"
             return Continuation(level="start", reason=reason, steps_lost=self.made)

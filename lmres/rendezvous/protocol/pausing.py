@@ -49,7 +49,9 @@ def target(view: View, plan: Plan) -> int:
     """Return the step at whose boundary all workers pause. It is the next boundary until all limits are published."""
     reports = _reports(view, plan).values()
     reaches = [p.reach for p in reports if p is not None]
-    return max(reaches) if reaches and len(reaches) == len(reports) else NEXT_BOUNDARY
+    if reaches and len(reaches) == len(reports):
+        return max(reaches)
+    return NEXT_BOUNDARY
 
 
 def is_possible(view: View, plan: Plan) -> bool:

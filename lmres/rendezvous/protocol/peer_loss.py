@@ -59,7 +59,9 @@ class PeerAnswer(Enum):
 
 def speaks_of_death(how: Break, answer: PeerAnswer) -> bool:
     """Return whether a witness may report this break."""
-    return how is Break.CLOSED if answer is PeerAnswer.NONE else answer is PeerAnswer.REFUSED
+    if answer is PeerAnswer.NONE:
+        return how is Break.CLOSED
+    return answer is PeerAnswer.REFUSED
 
 
 def neighbours(members: Sequence[Member], me: Member) -> tuple[Member, ...]:
@@ -73,7 +75,10 @@ def neighbours(members: Sequence[Member], me: Member) -> tuple[Member, ...]:
 
 
 def loss_reason(quiet_ms: int, witnesses: Sequence[str]) -> str:
-    closed = f"connections to it closed (seen by {', '.join(witnesses)}) and " if witnesses else ""
+    if witnesses:
+        closed = f"connections to it closed (seen by {', '.join(witnesses)}) and "
+    else:
+        closed = ""
     return f"{closed}no heartbeat for {quiet_ms / 1000:.1f} s"
 
 
@@ -103,7 +108,8 @@ class PeerLossTracker:
         return min((ms for ms in left if ms is not None), default=None)
 
     def _left_ms(self, view: View, leases: LeaseTable, member: Member, now_ms: int) -> int | None:
-        notes, needed = _standing(view, leases, member.node_id), needed_witnesses(view)
+        notes = _standing(view, leases, member.node_id)
+        needed = needed_witnesses(view)
         refused = sum(report.refused for report in notes.values())
         if len(notes) < needed or not (refused >= needed or leases.heard_since_gap(member.node_id)):
             return None

@@ -85,10 +85,16 @@ class Cause:
         """Return the rank or node and what happened to it, in one line."""
         if not self.node_id or self.suspects or self.trouble:  # the detail names them
             return plain_text(self.detail)
-        place = f"rank {self.rank} on {self.node_id}" if self.rank is not None else f"node {self.node_id}"
+        if self.rank is not None:
+            place = f"rank {self.rank} on {self.node_id}"
+        else:
+            place = f"node {self.node_id}"
         is_ours = self.exception is not None and self.exception.type_name.startswith("lmres.errors.")
         when = "; last seen at" if self.failure_class == "node_lost" else " after"  # it may have gone further
-        step = f"{when} step {self.step}" if self.step is not None and not is_ours else ""
+        if self.step is not None and not is_ours:
+            step = f"{when} step {self.step}"
+        else:
+            step = ""
         return plain_text(f"{place} (host {self.host}): {self.detail}{step}")
 
 

@@ -37,14 +37,18 @@ class PreemptionState:
 
         The notice comes before any evidence: the workers may have got the signal too, and then their end is no failure.
         """
-        cache, me, notice, saved = self.cache, self.cache.me.node_id, inputs.notice, inputs.saved
+        cache = self.cache
+        me = self.cache.me.node_id
+        notice = inputs.notice
+        saved = inputs.saved
         if notice is not None and (slot is not None or self.ends_store):
             record = PreemptionNotice(node_id="", incarnation="", reason=notice.reason, within_ms=notice.within_ms)
             yield from cache.publish(cache.signed(record))
         if self.ends_store and (notice is not None or self.dismissal) and not cache.view.is_over:
             why, within_ms = (notice.reason, notice.within_ms) if notice is not None else (self.dismissal, UNHURRIED_MS)
             reason = f"the store ends with its host ({me}: {why})"
-            wanted, known = StopRequest(reason=reason, store_host=me, within_ms=within_ms), cache.view.stop_request()
+            wanted = StopRequest(reason=reason, store_host=me, within_ms=within_ms)
+            known = cache.view.stop_request()
             if known is None or (known.store_host == me and known != wanted):  # the operator's is never replaced
                 yield from cache.compare_and_set(wanted)
         plan = self._part(plan)
@@ -62,8 +66,10 @@ class PreemptionState:
 
     def follow(self, inputs: Inputs, slot: int | None, call: Call, plan: Plan | None) -> End | None:
         """Return how this agent ends, or None if it must stay. ``call`` names the nodes that may leave a run."""
-        view, notice = self.cache.view, inputs.notice
-        self.save, self.reason = None, ""
+        view = self.cache.view
+        notice = inputs.notice
+        self.save = None
+        self.reason = ""
         is_late = notice is not None and notice.is_over(inputs.now_ms)
         if view.is_over:
             return self._after_the_run(last_orders(view), self._part(plan), inputs, is_late=is_late)
@@ -75,7 +81,8 @@ class PreemptionState:
             return _end(f"{notice.reason}; no time is left to wait for the others")
         if self.cache.me.node_id not in call.going:
             return None
-        paused, saved = view.current(Paused, plan.generation, self.cache.me.node_id), inputs.saved
+        paused = view.current(Paused, plan.generation, self.cache.me.node_id)
+        saved = inputs.saved
         if paused is not None and paused.step == call.target and view.config is not None:
             size = view.config.local_world_size
             ranks = tuple(range(slot * size, (slot + 1) * size))
@@ -86,7 +93,8 @@ class PreemptionState:
         return None
 
     def _after_the_run(self, plan: Plan | None, part: Plan | None, inputs: Inputs, *, is_late: bool) -> End | None:
-        view, me = self.cache.view, self.cache.me.node_id
+        view = self.cache.view
+        me = self.cache.me.node_id
         left = unsaved(view, plan) if plan is not None else ()
         if self._over_ms is None:
             self._over_ms = inputs.now_ms

@@ -86,7 +86,9 @@ def _path(kind: type, parts: tuple[str | int, ...]) -> str:
     """Return the key below the run's folder."""
     place = PLACES[kind]
     path = "/".join((place.path, *(p if isinstance(p, str) else f"{p:08d}" for p in parts)))
-    return path if len(parts) == len(place.parts) else f"{path}/"
+    if len(parts) == len(place.parts):
+        return path
+    return f"{path}/"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

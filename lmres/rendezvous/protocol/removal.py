@@ -49,10 +49,14 @@ class RecordRemoval:
 
     def follow(self) -> Requests:
         """Drop what was removed since the last call. Raises Displaced if the own registration is among it."""
-        view, keys = self.cache.view, self.cache.keys
-        stored, is_new_view = view.stored.get(keys.of(Removed)), view is not self._view
+        view = self.cache.view
+        keys = self.cache.keys
+        stored = view.stored.get(keys.of(Removed))
+        is_new_view = view is not self._view
         if stored is None:
-            self._view, self._revision, self._number = view, 0, 0
+            self._view = view
+            self._revision = 0
+            self._number = 0
             return
         if stored.revision == self._revision and not is_new_view:
             return
@@ -79,13 +83,18 @@ class RecordRemoval:
 
     def remove(self) -> Requests:
         """Delete old records, once in each generation, if this agent is the first decider."""
-        cache, view = self.cache, self.cache.view
+        cache = self.cache
+        view = self.cache.view
         newest = view.generation
-        is_formed = any(own.formed(newest) for own in group_views(view)) if self._tidied != newest else False
+        if self._tidied != newest:
+            is_formed = any(own.formed(newest) for own in group_views(view))
+        else:
+            is_formed = False
         if not is_formed or cache.decider_index() != 0:
             return
         yield from self.follow()
-        generation, paths = _newest_old(view), list[str]()
+        generation = _newest_old(view)
+        paths = list[str]()
         if generation and self._unanswered < MAX_UNANSWERED:
             for together in (*_old_generations(view, generation), *_old_nodes(cache, generation)):
                 if len(paths) + len(together) <= MAX_PATHS:
@@ -102,12 +111,15 @@ class RecordRemoval:
             if not is_done:
                 return
             yield from self.follow()
-        self._tidied, self._unanswered = newest, 0
+        self._tidied = newest
+        self._unanswered = 0
 
 
 def _newest_old(view: View) -> int:
     """Return the newest generation whose details are not kept."""
-    newest, length, lengths = view.generation, 0, Counter[int]()
+    newest = view.generation
+    length = 0
+    lengths = Counter[int]()
     old = max(view.removed_generation, newest - KEPT_GENERATIONS)
     for stored in view.stored.values():
         if type(stored.record) in DETAILS:
@@ -121,7 +133,9 @@ def _newest_old(view: View) -> int:
 
 def _generation_of(record: object) -> int | None:
     """Return the generation in the key of a record, None if there is none."""
-    return getattr(record, "generation", None) if record and PLACES[type(record)].is_of_generation else None
+    if record and PLACES[type(record)].is_of_generation:
+        return getattr(record, "generation", None)
+    return None
 
 
 def _old_details(view: View, generation: int) -> dict[str, str]:
@@ -141,7 +155,8 @@ def _old_generations(view: View, generation: int) -> Iterator[list[str]]:
     shows whether the policy's rehearsal is past. A replica may still run by an old plan.
     """
     yield from ([folder] for folder in sorted(set(_old_details(view, generation).values())))
-    keys, plans = view.keys, view.plans_after(0)
+    keys = view.keys
+    plans = view.plans_after(0)
     furthest = max(reversed(plans), key=lambda plan: max(plan.steps_made, plan.recovery_step), default=None)
     for plan in plans:
         if 1 < plan.generation < generation and plan is not furthest and plan.generation not in view.in_force:
@@ -151,9 +166,14 @@ def _old_generations(view: View, generation: int) -> Iterator[list[str]]:
 
 def _old_nodes(cache: StoreCache, generation: int) -> Iterator[list[str]]:
     """Yield the keys of each node that was gone before this generation began, or that was refused before it."""
-    view, keys, plan = cache.view, cache.keys, cache.view.newest_plan()
+    view = cache.view
+    keys = cache.keys
+    plan = cache.view.newest_plan()
     before = view.revision_of(Plan, generation)
-    active = {node.node_id for node in plan.active} if plan is not None else set()
+    if plan is not None:
+        active = {node.node_id for node in plan.active}
+    else:
+        active = set()
     by_node: dict[str, list[str]] = {}
     for key, stored in view.stored.items():
         place = PLACES.get(type(stored.record))

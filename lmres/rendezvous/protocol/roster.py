@@ -24,7 +24,10 @@ def roster_of(view: View, plan: Plan) -> Roster:
     rows = []
     for m in (*active, *members.values()):
         at = view.current(VaultAddress, m.node_id)
-        vault = None if at is None else ("" if at.address == m.address else at.address, at.port, at.group)
+        if at is None:
+            vault = None
+        else:
+            vault = ("" if at.address == m.address else at.address, at.port, at.group)
         domain = "" if m.failure_domain == m.node_id else m.failure_domain
         rows.append(RosterRow(view.revision_of(Member, m.node_id), m.address, m.pulse_port, domain, vault))
     others = tuple((m.node_id, m.incarnation) for m in members.values())
@@ -36,7 +39,9 @@ def usable_roster(view: View) -> Roster | None:
     roster = view.get(Roster)
     if roster is None or view.get(Plan, 1) is None or view.revision_of(Removed):
         return None
-    return roster if len(_names(view, roster)) == len(roster.rows) else None
+    if len(_names(view, roster)) == len(roster.rows):
+        return roster
+    return None
 
 
 def _names(view: View, roster: Roster) -> list[tuple[str, str]]:

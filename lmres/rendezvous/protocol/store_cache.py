@@ -117,7 +117,9 @@ class StoreCache:
 
     def _first_deciders(self) -> tuple[str, ...]:
         named = self.view.get(records.FirstDeciders)
-        return named.node_ids[:DECIDERS] if named is not None else ()
+        if named is None:
+            return ()
+        return named.node_ids[:DECIDERS]
 
     def _decider_marks(self) -> tuple[int, ...]:
         """Return revisions of which one changes if a first decider has another registration."""
@@ -126,7 +128,8 @@ class StoreCache:
 
     def _single_keys(self, touched: Iterable[str]) -> list[str]:
         """Return what an agent that does not know all members reads of ``reg``. ``touched``: by the same request."""
-        keys, named = self.keys, self._first_deciders()
+        keys = self.keys
+        named = self._first_deciders()
         found = [keys.of(kind, self.me.node_id) for kind in _OWN]
         kinds = (Gone,) if self._looked_up == self._decider_marks() else (Gone, Member)
         found += [keys.of(kind, node_id) for node_id in named for kind in kinds]
@@ -136,15 +139,19 @@ class StoreCache:
         self, puts: Sequence[Op], compares: tuple[Compare, ...], *, gets: Iterable[str] = (), more: Iterable[Op] = ()
     ) -> Generator[Txn, TxnResult, tuple[TxnResult, tuple[tuple[StoreEntry, ...], ...]]]:
         """Make one request that also reads ``gets`` and the changes into the view. Also return what ``more`` read."""
-        keys, first, reads_all = self.keys, self.view.revision + 1, self._needs_registrations()
+        keys = self.keys
+        first = self.view.revision + 1
+        reads_all = self._needs_registrations()
         reads: list[Op] = [*(Get(key=key) for key in gets), Range(prefix=keys.ctl, min_mod_revision=first)]
-        roster, marks = None, self._looked_up
+        roster = None
+        marks = self._looked_up
         if reads_all or self.knows_members:
             reads.append(Range(prefix=keys.reg, min_mod_revision=1 if reads_all else first))
         else:
             touched = (each.key for each in (*puts, *compares) if isinstance(each, Put | Compare))
             reads += [Get(key=key) for key in self._single_keys(touched)]
-            roster, marks = usable_roster(self.view), self._decider_marks()
+            roster = usable_roster(self.view)
+            marks = self._decider_marks()
         if roster is not None:
             reads += [Range(prefix=keys.of(kind)) for kind in OTHER_KINDS]
             reads.append(Range(prefix=keys.reg, min_mod_revision=roster.revision + 1))
@@ -174,7 +181,8 @@ class StoreCache:
         while self.registered and self._inputs is not None:
             if self.reads_reports and (not self.has_all_reports or self._lacks_members()):
                 # A new decider has not followed the leases either. Many pages take longer than a heartbeat.
-                beat, leases = (self.beat(self._inputs),), (Range(prefix=self.keys.leases),)
+                beat = (self.beat(self._inputs),)
+                leases = (Range(prefix=self.keys.leases),)
                 more = leases if not self.has_all_leases else ()
                 _, read = yield from self._ask(beat, (self._registration(),), more=more)
                 self._counter += 1
@@ -251,7 +259,8 @@ class StoreCache:
             yield from self._read_to_join(inputs.now_ms)
             return
         self._basis = None
-        known, has_all = self.view.revision, self.decider_index() is not None
+        known = self.view.revision
+        has_all = self.decider_index() is not None
         self._unsure = {key: when for key, when in self._unsure.items() if when >= self.view.generation - 1}
         result, leases = yield from self._ask(
             (self.beat(inputs),),
@@ -276,7 +285,8 @@ class StoreCache:
         is_kept = self._basis is not None and self._basis == self._deletion_marks()
         if not is_kept:
             self._forget()
-        known, has_all = self.view.revision, self.wants_all_leases
+        known = self.view.revision
+        has_all = self.wants_all_leases
         leases = self._lease_reads(None if has_all else (self.me.node_id, *self.deciders()))
         result, (config, *read) = yield from self._ask((), (), more=(Get(key=self.keys.of(RunConfig)), *leases))
         self.view.apply(config, result.revision)  # a store that was restarted may use the same revision again
@@ -292,11 +302,18 @@ class StoreCache:
     def _deletion_marks(self) -> tuple[Stored, Stored | None] | None:
         """Return the records of which one changes with each deletion. None before the run has begun."""
         config = self.view.stored.get(self.keys.of(RunConfig))
-        return None if config is None else (config, self.view.stored.get(self.keys.of(records.Removed)))
+        if config is None:
+            return None
+        return (config, self.view.stored.get(self.keys.of(records.Removed)))
 
     def _forget(self) -> None:
-        self.view, self._reports_read, self._fetched, self._basis = View(keys=self.keys), 0, 0, None
-        self._members, self._looked_up, self._leases_revision = "few", None, 0
+        self.view = View(keys=self.keys)
+        self._reports_read = 0
+        self._fetched = 0
+        self._basis = None
+        self._members = "few"
+        self._looked_up = None
+        self._leases_revision = 0
 
     def restore_lasting(self) -> Requests:
         """Repair records that never change, if their text was damaged after this agent had read them."""
@@ -373,7 +390,8 @@ class StoreCache:
         """Return the node ids of the deciders: active nodes in slot order, then standbys."""
         if not self.knows_members:
             return tuple(m.node_id for m in self.view.live_among(self._first_deciders()))
-        members, plan = self.view.live_members(), self.view.newest_plan()
+        members = self.view.live_members()
+        plan = self.view.newest_plan()
         if self._order is None or self._order[0] is not members or self._order[1] is not plan:
             order = self.view.deciding_order()
             all_decide = len(order) <= FEW_AGENTS and plan is not None
@@ -396,14 +414,17 @@ class StoreCache:
 
     def decider_index(self) -> int | None:
         deciders = self.deciders()
-        return deciders.index(self.me.node_id) if self.me.node_id in deciders else None
+        if self.me.node_id in deciders:
+            return deciders.index(self.me.node_id)
+        return None
 
     def watched(self) -> tuple[Member, ...]:
         """Return the other members whose leases this agent watches."""
         return self.view.derived("watched", self._watched)
 
     def _watched(self) -> tuple[Member, ...]:
-        deciders, me = set(self.deciders()), self.me.node_id
+        deciders = set(self.deciders())
+        me = self.me.node_id
         others = (m for m in self.view.live_members() if m.node_id != me)
         return tuple(m for m in others if me in deciders or m.node_id in deciders)
 

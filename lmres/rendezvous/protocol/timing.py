@@ -122,8 +122,13 @@ class Timing:
 
     def observed(self, now_ms: int, leaving: Phase) -> ClockFacts:
         """Return the times as the facts of a decision. ``leaving``: as in ``ClockFacts``."""
-        cache, leases, settings, seen, view = self.cache, self.cache.leases, self.settings, self._seen, self.view
-        attended_ms, plan = leases.attended_ms(now_ms), view.newest_plan()
+        cache = self.cache
+        leases = self.cache.leases
+        settings = self.settings
+        seen = self._seen
+        view = self.view
+        attended_ms = leases.attended_ms(now_ms)
+        plan = view.newest_plan()
 
         def has_lasted(since_ms: int | None, limit_ms: int) -> bool:
             return since_ms is not None and attended_ms - since_ms >= limit_ms
@@ -134,7 +139,10 @@ class Timing:
         half_ms = settings.join_timeout_ms // 2  # so a wait for better nodes never ends an agent
         is_order_late = has_lasted(self._enough_ms, settings.order_wait_ms) or has_lasted(self._started_ms, half_ms)
         # A run that has trained waits longer for a state than a new job, because its end would lose what is in memory.
-        state_limit_ms = settings.files_timeout_ms if plan is None else settings.join_timeout_ms
+        if plan is None:
+            state_limit_ms = settings.files_timeout_ms
+        else:
+            state_limit_ms = settings.join_timeout_ms
         generation_ms = now_ms - seen.formed_ms if seen.formed_ms is not None else 0
         watched = cache.watched() if self.group is None else view.live_members()
         unconfirmed = [n.node_id for n in (plan.active if plan else ()) if n.node_id not in (cache.me.node_id, "")]
@@ -164,7 +172,8 @@ class Timing:
 
     def _count_reconnects(self, attended_ms: int) -> Outage | None:
         """Count the epochs of the same replicas that have followed each other closely, without a step."""
-        epoch, (before, number, since_ms) = self.view.get(Epoch), self._epoch_seen
+        epoch = self.view.get(Epoch)
+        (before, number, since_ms) = self._epoch_seen
         if epoch is None:
             return None
         state = epoch.members, self._newest_step()
@@ -181,7 +190,9 @@ class Timing:
 
     def _standby_ms(self, attended_ms: int) -> dict[str, int]:
         """Return how long each standby of a group that has shrunk has waited. A declined growth starts that anew."""
-        view, plan, seen = self.view, self.view.newest_plan(), self._standbys_seen_ms
+        view = self.view
+        plan = self.view.newest_plan()
+        seen = self._standbys_seen_ms
         keys = {}
         if plan is not None and growth.lacking(view, plan):
             keys = {m.node_id: (m.incarnation, growth.declined(view, plan)) for m in candidates(view)}
@@ -205,13 +216,15 @@ class Timing:
         plan = self.view.newest_plan()
         if plan is None or self._seen.pausing_ms is None:
             return False
-        steps, kept = self._newest_step() - plan.recovery_step, self.cache.leases.kept(n.node_id for n in plan.active)
+        steps = self._newest_step() - plan.recovery_step
+        kept = self.cache.leases.kept(n.node_id for n in plan.active)
         paused_ms = attended_ms - self._seen.pausing_ms
         return paused_ms >= allowed_ms(max(0, generation_ms - paused_ms), steps, kept, self._seen.beyond)
 
     def _newest_step(self) -> int:
         """Return the newest step in the leases of the active nodes, 0 if none reports one."""
-        plan, leases = self.view.newest_plan(), self.cache.leases
+        plan = self.view.newest_plan()
+        leases = self.cache.leases
         active = plan.active if plan is not None else ()
         return max((leases.seen(n.node_id).lease.step or 0 for n in active), default=0)
 
@@ -226,7 +239,9 @@ class Timing:
 
         An agent that missed the deadline is skipped until it reports, even if new alarms arrive.
         """
-        view, plan, seen = self.view, self.view.newest_plan(), self._seen
+        view = self.view
+        plan = self.view.newest_plan()
+        seen = self._seen
         if plan is not None and seen.reports_ms:
             left = uninspected(view, plan) if wanted_since(view, plan) else ()
             seen.reports_ms = {n: seen.reports_ms[n] for n in left if n in seen.reports_ms}
@@ -240,7 +255,9 @@ class Timing:
 
     def note_wait(self, wait: Wait, now_ms: int) -> bool:
         """Remember since when the decision waits, and for what. Return whether the first start has taken too long."""
-        view, seen, attended_ms = self.view, self._seen, self.cache.leases.attended_ms(now_ms)
+        view = self.view
+        seen = self._seen
+        attended_ms = self.cache.leases.attended_ms(now_ms)
         seen.proposed_ms = None
         if wait.abandoned:
             seen.abandoned = (wait.abandoned, attended_ms)
@@ -263,7 +280,8 @@ class Timing:
         Deciders that are earlier in the order commit first.
         """
         seen = self._seen
-        since_ms = seen.proposed_ms = now_ms if seen.proposed_ms is None else seen.proposed_ms
+        since_ms = now_ms if seen.proposed_ms is None else seen.proposed_ms
+        seen.proposed_ms = since_ms
         window_ms = round(self.settings.recovery.evidence_window_s * 1000)
         listen_ms = {"now": 0, "brief": min(BRIEF_MS, window_ms), "window": window_ms}[decision.settle]
         if decision.settle == "brief" and seen.evidence_ms is not None:

@@ -52,7 +52,8 @@ class VaultPlan:
 
 def assignment(vault_plan: VaultPlan, node_id: str, *, local_world_size: int, replicas: int) -> Assignment:
     """Return what this node's vault keeps in the plan's generation."""
-    plan, size = vault_plan.plan, len(vault_plan.plan.active)
+    plan = vault_plan.plan
+    size = len(vault_plan.plan.active)
 
     def placed(nodes: Iterable[ActiveNode | VaultPeer]) -> list[PlacedHost]:
         return [PlacedHost(node_id=n.node_id, domain=vault_plan.domains.get(n.node_id, n.node_id)) for n in nodes]
@@ -75,13 +76,17 @@ def assignment(vault_plan: VaultPlan, node_id: str, *, local_world_size: int, re
 
 def preparation(vault_plan: VaultPlan, *, local_world_size: int, replicas: int = 1) -> Prepare | None:
     """Return what this vault must prepare before the workers start. None for a standby, or if nothing is restored."""
-    plan, slot = vault_plan.plan, vault_plan.slot
+    plan = vault_plan.plan
+    slot = vault_plan.slot
     if not plan.recovery_step or slot is None:
         return None
     ranks = _ranks(slot, local_world_size)
     key = (plan.recovery_step, plan.recovery_origin)
     old = _old_shape(plan, local_world_size)
-    nodes = _holders_for(plan, slot, local_world_size) if vault_plan.is_large else sorted(vault_plan.holdings)
+    if vault_plan.is_large:
+        nodes = _holders_for(plan, slot, local_world_size)
+    else:
+        nodes = sorted(vault_plan.holdings)
     prepare = Prepare(
         generation=plan.origin,
         step=plan.recovery_step,
@@ -95,15 +100,23 @@ def preparation(vault_plan: VaultPlan, *, local_world_size: int, replicas: int =
     if old is None:
         return prepare
     group = _old_group(vault_plan, old)
-    backups = _backups(plan, slot, local_world_size, old, group.holders) if replicas > 1 else ()
+    if replicas > 1:
+        backups = _backups(plan, slot, local_world_size, old, group.holders)
+    else:
+        backups = ()
     manifests = copies_of(vault_plan.holdings.values(), key, (*_donors(ranks, old), *backups))
     return replace(prepare, manifests=manifests, old=group, backups=backups)
 
 
 def _old_shape(plan: Plan, local_world_size: int) -> GroupShape | None:
     """Return the shape of the group whose state the plan restores, if that had another number of ranks."""
-    old = group_shape(plan.recovery_topology or "") if plan.recovery_step else None
-    return None if old is None or old.world_size == len(plan.active) * local_world_size else old
+    if plan.recovery_step:
+        old = group_shape(plan.recovery_topology or "")
+    else:
+        old = None
+    if old is None or old.world_size == len(plan.active) * local_world_size:
+        return None
+    return old
 
 
 def _donors(ranks: Iterable[int], old: GroupShape) -> list[int]:
@@ -114,7 +127,8 @@ def _backups(
     plan: Plan, slot: int | None, local_world_size: int, old: GroupShape, holders: Mapping[int, Collection[str]]
 ) -> tuple[int, ...]:
     """Return the old ranks of which this slot's vault makes a second copy, since their other holder is lost."""
-    found, size = [], len(plan.active)
+    found = []
+    size = len(plan.active)
     for old_slot, nodes in holders.items() if "durable" not in plan.recovery_source.values() else ():
         for rank in _ranks(old_slot, old.local_world_size) if len(nodes) == 1 else ():
             loading = (heir // local_world_size for heir in range(rank, size * local_world_size, old.world_size))
@@ -156,7 +170,8 @@ def setting_aside(
 
     A rank is written by its node, unless only another has reported it. So a node whose report is missing still tries.
     """
-    plan, held = vault_plan.plan, vault_plan.holdings.values()
+    plan = vault_plan.plan
+    held = vault_plan.holdings.values()
     if plan.set_aside is None:
         return None
     key = Key(*plan.set_aside)
@@ -194,7 +209,9 @@ def _abandoned(plan: Plan) -> tuple[Doubt, ...]:
 
 
 def _ranks(slot: int | None, local_world_size: int) -> tuple[int, ...]:
-    return () if slot is None else tuple(range(slot * local_world_size, (slot + 1) * local_world_size))
+    if slot is None:
+        return ()
+    return tuple(range(slot * local_world_size, (slot + 1) * local_world_size))
 
 
 def _peers(vault_plan: VaultPlan, nodes: Iterable[str]) -> tuple[VaultPeer, ...]:
@@ -205,7 +222,8 @@ def _peers(vault_plan: VaultPlan, nodes: Iterable[str]) -> tuple[VaultPeer, ...]
 
 def vault_plan_of(plan: Plan, slot: int | None, view: View) -> VaultPlan:
     """Return the vault's plan. The holdings of a node count only if its current incarnation reported them."""
-    members, reported = view.live_members(), {(h.node_id, h.incarnation): h for _, h in view.under(Holdings)}
+    members = view.live_members()
+    reported = {(h.node_id, h.incarnation): h for _, h in view.under(Holdings)}
     holdings = {m.node_id: held for m in members if (held := reported.get((m.node_id, m.incarnation)))}
     for _, at in view.under(VaultAddress):
         if view.is_live(at.node_id, at.incarnation):
@@ -227,7 +245,9 @@ def nodes_needed(view: View, me: Member) -> tuple[str, ...]:
     To set a state aside, these are the nodes for which it holds copies, and slot 0, with which replicas share files.
     """
     view = group_view(view, group_of(view, me.node_id))
-    plan, config, own = view.newest_plan(), view.config, view.get(Holdings, me.node_id)
+    plan = view.newest_plan()
+    config = view.config
+    own = view.get(Holdings, me.node_id)
     if plan is None or config is None:
         return ()
     nodes = _holders_for(plan, plan.slot_of(me.node_id, me.incarnation), config.local_world_size)

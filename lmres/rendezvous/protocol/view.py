@@ -122,13 +122,17 @@ class View:
     def get(self, kind: type[T], *parts: str | int) -> T | None:
         """Return the record of this class with these key parts, or None."""
         stored = self.stored.get(self.keys.of(kind, *parts))
-        return stored.record if stored is not None and isinstance(stored.record, kind) else None
+        if stored is not None and isinstance(stored.record, kind):
+            return stored.record
+        return None
 
     def current(self, kind: type[RecordOfAgent], *parts: str | int) -> RecordOfAgent | None:
         """Return the record with these key parts, or None unless it is about its node's newest incarnation."""
         record = self.get(kind, *parts)
         member = self.member(record.node_id) if record is not None else None
-        return record if record and member and record.incarnation == member.incarnation else None
+        if record and member and record.incarnation == member.incarnation:
+            return record
+        return None
 
     def revision_of(self, kind: type, *parts: str | int) -> int:
         """Return the revision of the record's last change, 0 if there is none."""
@@ -149,7 +153,8 @@ class View:
 
     def under(self, kind: type[T], *parts: str | int) -> Iterator[tuple[Stored, T]]:
         """Yield the readable records of a class whose keys begin with these parts, in key order."""
-        section, prefix = self._sections.get(kind, {}), self.keys.of(kind, *parts) if parts else ""
+        section = self._sections.get(kind, {})
+        prefix = self.keys.of(kind, *parts) if parts else ""
         for key in self.derived((kind, prefix), lambda: sorted(k for k in section if k.startswith(prefix))):
             stored = section[key]
             if isinstance(stored.record, kind):
@@ -176,19 +181,26 @@ class View:
     @property
     def generation(self) -> int:
         """Return the newest generation, 0 before the first plan."""
-        return self._newest_plan.generation if self._newest_plan is not None else 0
+        if self._newest_plan is None:
+            return 0
+        return self._newest_plan.generation
 
     @property
     def in_force(self) -> frozenset[int]:
         """Return the generations whose workers may still run: the newest one of each group."""
-        of_groups = self._newest_plan.generations if self._newest_plan is not None else ()
+        if self._newest_plan is not None:
+            of_groups = self._newest_plan.generations
+        else:
+            of_groups = ()
         return self.derived("in force", lambda: frozenset(of_groups or (self.generation,)))
 
     @property
     def removed_generation(self) -> int:
         """Return the newest generation whose details were removed, 0 for none. Few plans before it are left."""
         removed = self.get(records.Removed)
-        return max(0, min(removed.generation, self.generation - 1)) if removed is not None else 0
+        if removed is None:
+            return 0
+        return max(0, min(removed.generation, self.generation - 1))
 
     def plans_after(self, generation: int) -> tuple[Plan, ...]:
         """Return the plans of newer generations that were not removed, oldest first."""
@@ -250,8 +262,12 @@ class View:
 
     def deciding_order(self) -> tuple[str, ...]:
         """Return the node ids of the live members: active nodes in slot order, then standbys."""
-        live, plan = dict.fromkeys(m.node_id for m in self.live_members()), self.newest_plan()
-        active = dict.fromkeys(n.node_id for n in plan.active if n.node_id in live) if plan is not None else {}
+        live = dict.fromkeys(m.node_id for m in self.live_members())
+        plan = self.newest_plan()
+        if plan is not None:
+            active = dict.fromkeys(n.node_id for n in plan.active if n.node_id in live)
+        else:
+            active = {}
         return (*active, *(n for n in live if n not in active))
 
     def peer_losses(self) -> dict[str, dict[int, PeerLoss]]:
@@ -274,7 +290,8 @@ class View:
 
     def unreadable_members(self) -> tuple[str, ...]:
         """Return the node ids whose registration could never be read. An agent may be running there."""
-        section, prefix = self._sections.get(Member, {}), self.keys.of(Member)
+        section = self._sections.get(Member, {})
+        prefix = self.keys.of(Member)
         return tuple(key[len(prefix) :] for key in sorted(section) if section[key].record is None)
 
     def evidence(self, generation: int) -> tuple[Evidence, ...]:
@@ -295,7 +312,9 @@ class View:
     def unfit_reason(self, node_id: str) -> str | None:
         """Return why the host of the node's newest incarnation is unhealthy, or None. Its own agent reports this."""
         health = self.current(records.HostHealth, node_id)
-        return None if health is None or health.fit else health.reason or "unfit"
+        if health is None or health.fit:
+            return None
+        return health.reason or "unfit"
 
     def banned(self) -> tuple[records.Banned, ...]:
         return tuple(b for _, b in self.under(records.Banned))
@@ -313,7 +332,8 @@ class View:
 
     def quarantine_reason(self, node_id: str) -> str | None:
         """Return why this node may not be used now, or None."""
-        hold, plan = self.hold(node_id), self.newest_plan()
+        hold = self.hold(node_id)
+        plan = self.newest_plan()
         if hold is not None and hold.kind == "drain":
             return f"drained by the operator: {hold.reason}"
         for item in plan.quarantined if plan is not None else ():

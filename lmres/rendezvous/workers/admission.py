@@ -52,7 +52,9 @@ class ExitWatch:
     """Calls ``check`` in the loop when a process has ended. On a kernel without pidfds it calls it again and again."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, pid: int, check: Callable[[], None]) -> None:
-        self._loop, self._check, self._pidfd = loop, check, open_pidfd(pid)
+        self._loop = loop
+        self._check = check
+        self._pidfd = open_pidfd(pid)
         if self._pidfd >= 0:
             loop.add_reader(self._pidfd, check)
         else:
@@ -86,9 +88,13 @@ class Admission:
     ) -> None:
         """``read_reports`` delivers what the worker has sent so far. ``on_failure`` is called when the attached process
         has failed and the wrapper still runs."""
-        self._worker, self._entrance, self._loop = worker, entrance, loop
+        self._worker = worker
+        self._entrance = entrance
+        self._loop = loop
         self._is_replica = is_replica
-        self._read_reports, self._report, self._on_failure = read_reports, report, on_failure
+        self._read_reports = read_reports
+        self._report = report
+        self._on_failure = on_failure
         self._began_s = time.monotonic()
         self._waiting: set[socket.socket] = set()
         self._exit: ExitWatch | None = None  # of the attached process
@@ -96,7 +102,9 @@ class Admission:
         """That of the process that was attached last."""
         self._is_itself = False
         """Whether the worker itself has imported torch."""
-        self._is_settled = self._is_reported = self._is_closed = False
+        self._is_settled = False
+        self._is_reported = False
+        self._is_closed = False
         loop.add_reader(entrance.socket, self._accept)
         loop.call_later(LOOK_S, self._look)
 
@@ -155,12 +163,14 @@ class Admission:
 
     def _admit(self, pid: int, request: str) -> list[int]:
         """Return the descriptors for this process; none if it is refused."""
-        worker, process = self._worker, read_process(pid)
+        worker = self._worker
+        process = read_process(pid)
         if process is None or worker.failure is not None:
             return []
         worker.note_early_failure(None)
         if refusal := self._refusal(request, pid):
-            reason, attached = f"`{command_of(pid)}` is not attached: {refusal}", worker.attached
+            reason = f"`{command_of(pid)}` is not attached: {refusal}"
+            attached = worker.attached
             if self._is_itself or (attached is not None and attached.has_trained and not attached.has_ended):
                 log.debug("rank %s: %s", worker.place.rank, reason)
             else:

@@ -35,7 +35,8 @@ def held_bytes(idle: MemoryByGpu, now: MemoryByGpu, is_running: Callable[[int], 
     """Return the memory that ended workers still hold, by GPU. ``idle``: a reading from before they started."""
     held = {}
     for index in sorted(idle.keys() & now.keys()):
-        before, after = idle[index], now[index]
+        before = idle[index]
+        after = now[index]
         of_others = sum(count for pid, count in after.by_pid.items() if pid in before.by_pid or is_running(pid))
         rise = (after.used - of_others) - (before.used - sum(before.by_pid.values()))
         if rise > SLACK_BYTES:
@@ -59,7 +60,8 @@ class DeviceMemory:
         """Wait for at most ``timeout_s`` and ``ANSWER_S``. Return the bytes that are still held, by GPU."""
         if not self._last.done() or not self._idle.result():  # NVML is stuck, or absent
             return {}
-        began_s, is_logged = time.monotonic(), False
+        began_s = time.monotonic()
+        is_logged = False
         while is_wanted():
             self._last = self._ask()
             if not futures.wait([self._last], ANSWER_S).done:

@@ -75,7 +75,8 @@ class Guardian:
         Return how many seconds this agent was silent if the guardian has killed its workers for that, else None.
         """
         with self._lock:
-            silent_s, now = None, time.monotonic()
+            silent_s = None
+            now = time.monotonic()
             with contextlib.suppress(OSError):  # there is no message
                 while self._running is not None and (message := self._running[1].recv(64)):
                     silent_s = max(float(message), now - self._pulsed_at)

@@ -40,7 +40,10 @@ class GuardianProcess:
 
     def __init__(self, channel: int, agent: int, token: str, timeout_s: float) -> None:
         process = proctree.read_process(agent)
-        self.channel, self.agent, self.token, self.timeout_s = channel, agent, token, timeout_s
+        self.channel = channel
+        self.agent = agent
+        self.token = token
+        self.timeout_s = timeout_s
         self.since = process.started if process is not None else 0
         self.workers: dict[int, int] = {}
         self.turn_s = min(_LONGEST_TURN_S, timeout_s / _TURNS_IN_TIMEOUT)
@@ -55,7 +58,8 @@ class GuardianProcess:
                 verb, *workers = message.split()
                 self.workers = {int(pid): int(started) for pid, started in (each.split(b":") for each in workers)}
                 if verb == b"pulse" or not self.pulse_at:
-                    self.pulse_at, self.fenced = time.monotonic(), False
+                    self.pulse_at = time.monotonic()
+                    self.fenced = False
         except OSError as error:
             return isinstance(error, BlockingIOError)
         return False
@@ -82,7 +86,8 @@ class GuardianProcess:
 
 
 def main() -> None:
-    channel, agent = int(sys.argv[1]), int(sys.argv[2])
+    channel = int(sys.argv[1])
+    agent = int(sys.argv[2])
     for signum in (*linux.JOB_SIGNALS, signal.SIGPIPE):
         signal.signal(signum, signal.SIG_IGN)
     os.set_blocking(channel, False)

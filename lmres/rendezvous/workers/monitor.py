@@ -122,7 +122,10 @@ class WorkerMonitor:
             full = {**env, **self._extra_env}
         full = self.prepare_env(as_task(full))
         place = WorkerPlace(generation=generation, rank=int(env.get("RANK", -1)), local_rank=local_rank)
-        forked = self.forks.fork(args, full, place, stdout, stderr) if self.forks is not None else None
+        if self.forks is not None:
+            forked = self.forks.fork(args, full, place, stdout, stderr)
+        else:
+            forked = None
         child, pipe = forked or start_cold(args, {**full, TOKEN_VARIABLE: self.token}, stdout, stderr)
         logs = tuple(Path(file.name) for file in (stderr, stdout) if file is not None and not isinstance(file, int))
         worker = WorkerProcess(child, pipe, args=args, place=place, token=self.token, may_show=self.may_show, logs=logs)
@@ -247,7 +250,10 @@ def _replace() -> None:
     original = getattr(handler_class, "_popen", None)
     if getattr(original, "lmres", False):
         return
-    parameters = tuple(inspect.signature(original).parameters) if callable(original) else None
+    if callable(original):
+        parameters = tuple(inspect.signature(original).parameters)
+    else:
+        parameters = None
     if handler_class is None or original is None or parameters != _EXPECTED:
         raise ConfigError(unsupported(f"has SubprocessHandler._popen with parameters {parameters}, not {_EXPECTED}"))
 

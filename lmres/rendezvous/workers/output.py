@@ -50,7 +50,9 @@ class LastWords:
 
 def last_text(logs: Sequence[Path]) -> str:
     """Return the end of the first log. It is long enough for a C++ exception with its stack."""
-    return "\n".join(_tail(logs[0], ABORT_BUFFER_BYTES)) if logs else ""
+    if not logs:
+        return ""
+    return "\n".join(_tail(logs[0], ABORT_BUFFER_BYTES))
 
 
 def _tail(path: Path, count: int = MAX_LINES * MAX_CHARS) -> list[str]:

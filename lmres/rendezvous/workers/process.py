@@ -153,9 +153,11 @@ class Reported:
             case messages.Attached():
                 self.attached = True
             case messages.FirstStep():
-                self.stepped, self.loads = True, ""
+                self.stepped = True
+                self.loads = ""
             case messages.Seeks():
-                self.seeks, self.loads = True, ""
+                self.seeks = True
+                self.loads = ""
             case messages.StateLoaded():
                 self.restore_bytes = message.bytes
             case messages.WatchStatus():
@@ -214,9 +216,13 @@ class WorkerProcess:
         logs: tuple[Path, ...],
     ) -> None:
         """``logs``: the files to which torchrun writes its standard error and its output, if any."""
-        self.args, self.place, self.token, self.logs = args, place, token, logs
+        self.args = args
+        self.place = place
+        self.token = token
+        self.logs = logs
         self.pid = child.pid
-        self.pipe, self.progress = pipe, pipe.progress
+        self.pipe = pipe
+        self.progress = pipe.progress
         self.attached: AttachedProcess | None = None
         """The attached process, if that is not this one."""
         self.failed_early: AttachedProcess | None = None
@@ -257,7 +263,8 @@ class WorkerProcess:
 
     def hand_to(self, attached: AttachedProcess | None) -> None:
         """Give the progress page to this process, and forget the last one's reports. None: to the worker itself."""
-        before, self.reported = self.attached, Reported()
+        before = self.attached
+        self.reported = Reported()
         own = self.pid if self._own_reported.attached else 0
         self.progress.clear(attached.pid if attached is not None else own)
         self.attached = attached
@@ -272,7 +279,9 @@ class WorkerProcess:
         if attached is None:
             return self.failed_early
         is_helper = attached.is_in_doubt and not attached.has_trained
-        return attached if attached.has_ended and attached.exit_code != 0 and not is_helper else None
+        if attached.has_ended and attached.exit_code != 0 and not is_helper:
+            return attached
+        return None
 
     def note_failure(self) -> None:
         """Set ``failure`` if a process below this one has failed."""
@@ -282,7 +291,9 @@ class WorkerProcess:
     @property
     def returncode(self) -> int | None:
         """The exit status once the process is reaped, else None."""
-        return None if self._child.returncode is None else self.exit_status()
+        if self._child.returncode is None:
+            return None
+        return self.exit_status()
 
     def exit_status(self) -> int | None:
         """Return the exit status (negative: the signal) without reaping the process. None: it still runs."""
@@ -370,14 +381,18 @@ def start_tied(
     # The agent has several threads, so the child must not take a lock or import anything between fork and exec. All
     # names are bound in advance, and ``PyDLL`` does not touch the interpreter lock.
     libc = ctypes.PyDLL(None)
-    prctl, handle = libc.prctl, libc.signal
+    prctl = libc.prctl
+    handle = libc.signal
     prctl.argtypes = (ctypes.c_int, *[ctypes.c_ulong] * 4)
-    handle.argtypes, handle.restype = (ctypes.c_int, ctypes.c_void_p), ctypes.c_void_p
+    handle.argtypes = (ctypes.c_int, ctypes.c_void_p)
+    handle.restype = ctypes.c_void_p
     arguments = (linux.PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
     # A scheduler may send a warning to all processes. A program without a handler for it must go on.
     handlers = [(int(number), int(signal.SIG_IGN)) for number in linux.USER_SIGNALS]
     handlers += [(int(number), int(signal.SIG_DFL)) for number in handled_by_torch()]
-    parent, getppid, leave = os.getpid(), os.getppid, os._exit
+    parent = os.getpid()
+    getppid = os.getppid
+    leave = os._exit
 
     def in_child() -> None:
         prctl(*arguments)

@@ -111,7 +111,8 @@ def wait_gone(processes: list[Process], timeout_s: float) -> list[Process]:
     """Wait until all processes have ended, for at most ``timeout_s``. Return those that still run."""
     end = time.monotonic() + timeout_s
     for process in processes:
-        poller, descriptor = select.poll(), open_pidfd(process.pid)
+        poller = select.poll()
+        descriptor = open_pidfd(process.pid)
         if descriptor >= 0:
             poller.register(descriptor, select.POLLIN)
         try:
@@ -131,7 +132,9 @@ class Family:
         """``roots``: their start times by pid. ``markers``: the tokens of rule 4. ``since``: a process that started
         earlier cannot belong. ``agent`` is no member, even if a rule applies. Nor are ``spare``, its session and its
         descendants."""
-        self._roots, self._since, self._spare = roots, since, spare
+        self._roots = roots
+        self._since = since
+        self._spare = spare
         self._markers = [f"{TOKEN_VARIABLE}={token}".encode() for token in sorted(markers) if token]
         self._seen: dict[int, int] = {}
         self._excluded = {os.getpid(), 1, agent}

@@ -129,7 +129,8 @@ class ProgressPage:
         """Empty the page for this process, 0 for any. A request to pause stays."""
         with self._lock:
             if self.fd >= 0:
-                header, rest_at = page.HEADER.pack(*_KIND, writer), page.PAUSE_AT + page.PAUSE.size
+                header = page.HEADER.pack(*_KIND, writer)
+                rest_at = page.PAUSE_AT + page.PAUSE.size
                 os.pwrite(self.fd, header.ljust(page.PAUSE_AT, b"\0"), 0)
                 os.pwrite(self.fd, bytes(page.PAGE_BYTES - rest_at), rest_at)
 
@@ -180,7 +181,8 @@ def decode(data: bytes, before: bytes, pid: int | None = None) -> PageView:
     step, step_ns = page.COUNTERS.unpack_from(data, page.COUNTERS_AT)
     events, event_ns, phase, phase_ns = page.EVENT_PHASE.unpack_from(data, page.EVENT_AT)
     waiting, loader, files = page.TIMES.unpack_from(data, page.TIMES_AT)
-    armed, groups = _word(data, page.ARMED_AT), _word(data, page.GROUPS_AT)
+    armed = _word(data, page.ARMED_AT)
+    groups = _word(data, page.GROUPS_AT)
     if phase >= len(PHASES) or groups > page.MAX_GROUPS or armed > 1:
         raise ValueError(
             f"the page has phase {phase} and {groups} groups, which are invalid: other code has written to it"

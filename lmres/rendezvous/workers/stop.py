@@ -70,7 +70,8 @@ def stop_workers(
     ``on_late`` is called if a worker has outlasted a grace period, and may give it more time.
     ``number``: the signal in place of SIGTERM for the workers' process groups and the processes that train.
     """
-    agent, roots = read_process(os.getpid()), {worker.pid: worker.started_ticks for worker in workers}
+    agent = read_process(os.getpid())
+    roots = {worker.pid: worker.started_ticks for worker in workers}
     family = Family(roots, {worker.token for worker in workers}, agent.started if agent is not None else 0, spare=spare)
     members = family.members()
     wrapped = [w.attached.pid for w in workers if w.attached is not None and not w.attached.has_ended]
@@ -117,7 +118,8 @@ def _terminate(workers: Sequence[WorkerProcess], members: Sequence[Process], rea
 
 def await_saves(workers: Sequence[WorkerProcess], end_s: Callable[[], float]) -> None:
     """Wait until no worker is saving, or until the monotonic clock reaches ``end_s()``."""
-    saves, told = [_Saving(worker) for worker in workers], set[_Saving]()
+    saves = [_Saving(worker) for worker in workers]
+    told = set[_Saving]()
     while busy := [save for save in saves if save.poll()]:
         left_s = end_s() - time.monotonic()
         if left_s <= 0:
@@ -148,15 +150,18 @@ class _Saving:
 
     def poll(self) -> bool:
         """Inspect the worker. Return whether it writes, or may be between two files."""
-        worker, now_ns = self._worker, time.monotonic_ns()
-        process, view = read_process(worker.training_pid), worker.progress.look(worker.training_pid)
+        worker = self._worker
+        now_ns = time.monotonic_ns()
+        process = read_process(worker.training_pid)
+        view = worker.progress.look(worker.training_pid)
         if view is None or process is None or process.state in "TtZX" or worker.is_overdue:
             return False
         if worker.reported.failed and view.phase == "checkpoint_io" and view.saves == 1:
             return False  # it has stopped before that save, for its bad numbers
         in_own_code = view.phase in _OWN_CODE and not worker.reported.failed
         if self._find_writes(view, in_own_code=in_own_code):
-            self._wrote_ns, self._in_background = now_ns, not in_own_code
+            self._wrote_ns = now_ns
+            self._in_background = not in_own_code
             return True
         wrote_ns = max(self._wrote_ns, view.saved_ns)
         if not (in_own_code or view.saves or self._in_background):

@@ -49,7 +49,8 @@ def as_task(env: Mapping[str, str]) -> dict[str, str]:
     if HOSTS_VARIABLE not in env:
         return dict(env)
     found = dict(env) | {name: env[source] for source, names in _SOURCES.items() for name in names.split()}
-    workers, nodes = int(env["LOCAL_WORLD_SIZE"]), int(env["GROUP_WORLD_SIZE"])
+    workers = int(env["LOCAL_WORLD_SIZE"])
+    nodes = int(env["GROUP_WORLD_SIZE"])
     found |= dict.fromkeys(_COUNTS, f"{workers}(x{nodes})" if nodes > 1 else str(workers))
     found["SLURM_GTIDS"] = ",".join(str(int(env["GROUP_RANK"]) * workers + rank) for rank in range(workers))
     if env.get(_CPUS, "").isdecimal():

@@ -134,7 +134,10 @@ def _read_wait(pid: int, thread_id: int, *, has_children: bool) -> tuple[Wait, i
         if not operation & _FUTEX_PRIVATE:  # another process can release it
             return "external", None
         if address and operation & _FUTEX_COMMAND_MASK == _FUTEX_WAIT_BITSET:
-            clock = time.CLOCK_REALTIME if operation & _FUTEX_CLOCK_REALTIME else time.CLOCK_MONOTONIC
+            if operation & _FUTEX_CLOCK_REALTIME:
+                clock = time.CLOCK_REALTIME
+            else:
+                clock = time.CLOCK_MONOTONIC
             return "lock", _time_left_ms(pid, address, clock)
         return "lock", None
     if number == _SYSTEM_CALLS.recvfrom and not has_children and _is_connected_to_itself(pid, arguments[0]):

@@ -81,7 +81,9 @@ class ForkServer:
     def __init__(self, guardian: Guardian, *, token: str, launch: Launch | None, preload: bool) -> None:
         """``token``: that of the workers. ``launch``: the expected one of this node's first worker; a real launch
         replaces it. ``preload``: the first workers are forked too."""
-        self._guardian, self._token, self._preload = guardian, token, preload
+        self._guardian = guardian
+        self._token = token
+        self._preload = preload
         self._changed = threading.Condition()
         """Guards the fields below. Notified when ``_wanted`` or ``_closing`` changes."""
         self._launch = launch
@@ -212,7 +214,8 @@ class ForkServer:
 
     def _prepare(self) -> None:
         """Start the server or let it import what it lacks. Another call follows as long as ``_wanted`` is true."""
-        launch, server = self._launch, self._server
+        launch = self._launch
+        server = self._server
         if launch is None or self._is_hopeless:
             self._want(False)
             return
@@ -226,7 +229,10 @@ class ForkServer:
             return
         with self._changed:
             known = {*server.names, *(name[1:] for name in self.learned if name.startswith(LATE))}
-            names = (*self.learned, *FIRST_GUESS) if self._keeps_first_guess or not self.learned else self.learned
+            if self._keeps_first_guess or not self.learned:
+                names = (*self.learned, *FIRST_GUESS)
+            else:
+                names = self.learned
             missing = [name for name in names if name not in known and self._may_import(name)]
             must_import = missing and self._wanted
             if must_import:
@@ -302,7 +308,9 @@ class ForkServer:
             reader = f"import {module}" if module is not None else "a compiled library"
             return module, f"{reader} reads {variable}, which is not known before the program begins"
         replaced = sorted(top for top in imports.tops if OWN + top in own)
-        return (None, f"the program has a {replaced[0]} of its own") if replaced else None
+        if not replaced:
+            return None
+        return (None, f"the program has a {replaced[0]} of its own")
 
     def _lacks_values(self, server: ForkProcess, imports: Imports) -> bool:
         """Return whether the server has made its imports before the program's variables were known."""
@@ -324,7 +332,8 @@ class ForkServer:
             self._tries_left += 1  # something was learned, so this try does not count as a failure
         elif not self._keeps_first_guess:
             self._log_change("stop", f"warm workers import only torch in advance, nothing else: {reason}")
-            self._keeps_first_guess, self._tries_left = True, _TRIES
+            self._keeps_first_guess = True
+            self._tries_left = _TRIES
         else:
             self._give_up(reason, for_good=True)
 
@@ -357,7 +366,9 @@ class ForkServer:
 def _descriptor(stream: Stream, inherited: int) -> int:
     if stream is None:
         return inherited
-    return stream if isinstance(stream, int) else stream.fileno()
+    if isinstance(stream, int):
+        return stream
+    return stream.fileno()
 
 
 @dataclass(eq=False, slots=True, kw_only=True)

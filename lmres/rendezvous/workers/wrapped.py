@@ -75,9 +75,14 @@ class AttachedProcess:
         """Return the exit status after its end. ``wrappers``: that of the wrapper, which may name the signal."""
         if self.exit_code is not None:
             return self.exit_code
-        number = (wrappers or 0) - _SIGNALLED if (wrappers or 0) >= 0 else -(wrappers or 0)
+        if (wrappers or 0) >= 0:
+            number = (wrappers or 0) - _SIGNALLED
+        else:
+            number = -(wrappers or 0)
         self.is_signal_hidden = not 0 < number < signal.NSIG
-        return -signal.SIGKILL if self.is_signal_hidden else -number
+        if self.is_signal_hidden:
+            return -signal.SIGKILL
+        return -number
 
     def close(self) -> None:
         self._code = self.exit_code
@@ -95,7 +100,8 @@ def why_not_attachable(members: list[Process], entrance: Entrance) -> str:
     """Return why one of these processes cannot attach; empty if no cause is visible from outside."""
     for process in members:
         program, *arguments = _arguments(process.pid) or [""]
-        name, command = Path(program).name, command_of(process.pid)
+        name = Path(program).name
+        command = command_of(process.pid)
         if name in ("docker", "podman", "nerdctl"):
             return f"`{command}` runs a container, where the agent cannot be reached. Start torchrun in the container"
         if not name.startswith("python"):
@@ -135,7 +141,8 @@ def _arguments(pid: int) -> list[str]:
 def output_readers(pid: int, members: list[Process]) -> set[int]:
     """Return the members through which the output of a process flows, such as ``tee``, without its descendants."""
     readers: set[int] = set()
-    writers, own = [pid], with_descendants({pid}, {process.pid: process for process in members})
+    writers = [pid]
+    own = with_descendants({pid}, {process.pid: process for process in members})
     while writers:
         writer = writers.pop()
         pipes = {name for number, name, _ in _pipes(writer) if number in ("1", "2")}

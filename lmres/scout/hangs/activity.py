@@ -138,7 +138,10 @@ def _main_thread_activity(
     before: WorkerSample, now: WorkerSample, usual_places: Collection[int] | None, long_timeout_ms: int
 ) -> Activity | None:
     main = now.main
-    place = "usual line" if usual_places is None else places.classify(main.frames, usual_places)
+    if usual_places is None:
+        place = "usual line"
+    else:
+        place = places.classify(main.frames, usual_places)
     polls_gpu = now.uses_gpu and place == "usual line" and _may_poll_gpu(before.main, main)
     has_run = (main.cpu_ms, main.wakeups, main.stack) != (before.main.cpu_ms, before.main.wakeups, before.main.stack)
     if (has_run or main.wait == "running") and not polls_gpu:

@@ -33,7 +33,9 @@ def device_state(rank: Rank) -> str:
     if device is None or device.state == "idle":
         return "idle"
     is_current = device.age_ms <= max(FRESH_MS, device.quiet_ms)
-    return device.state if is_current and device.state in _STATE_WORDS else "unknown"
+    if is_current and device.state in _STATE_WORDS:
+        return device.state
+    return "unknown"
 
 
 class DeviceGraph:
@@ -66,10 +68,13 @@ class DeviceGraph:
         return replace(rank, observation=replace(seen, quiet_ms=quiet_ms))
 
     def _at_most(self, group: GroupProgress, rank: int) -> int:
-        return group.entered[rank] if self.states[rank] == "unknown" else self._started[group.name][rank]
+        if self.states[rank] == "unknown":
+            return group.entered[rank]
+        return self._started[group.name][rank]
 
     def _may_wait(self, rank: Rank) -> bool:
-        number, state = rank.number, self.states[rank.number]
+        number = rank.number
+        state = self.states[rank.number]
         if state == "waits" or (state != "works" and rank.is_waiting_inside):
             return True
         for group in self._graph.groups_of[number]:
@@ -114,7 +119,8 @@ class DeviceGraph:
 
     def root_text(self, rank: Rank) -> str:
         """Describe what a root does, and who waits for it."""
-        number, device = rank.number, rank.observation.device
+        number = rank.number
+        device = rank.observation.device
         doing = activity_text(rank)
         if device is not None and self.states[number] == "works":
             doing = f"the GPU of {rank.named} has been in its own kernels for {seconds(device.quiet_ms)}"

@@ -132,7 +132,9 @@ def localize(
         or _none_returns(graph)
         or _quiet_ranks(graph)
     )
-    return replace(found, excused=True) if _wait_may_be_over(graph, found) else _with_excuses(graph, found)
+    if _wait_may_be_over(graph, found):
+        return replace(found, excused=True)
+    return _with_excuses(graph, found)
 
 
 def localize_timeout(hang_reports: Iterable[HangReport], aborted: Collection[int]) -> Localized | None:
@@ -179,7 +181,8 @@ def _wait_may_be_over(graph: WaitGraph, found: Localized) -> bool:
         ahead = {n: observation for n, observation in group.observations.items() if n in moved}
         behind = [n for n in group.entered if n in waiting]
         if ahead and behind:
-            entered, left = max(s.entered for s in ahead.values()), max(s.left for s in ahead.values())
+            entered = max(s.entered for s in ahead.values())
+            left = max(s.left for s in ahead.values())
             is_beyond = (
                 entered > group.entered[n] or (group.is_waiting(n) and left >= group.entered[n]) for n in behind
             )
@@ -313,7 +316,9 @@ def _shift(group: GroupProgress, odd: int, usual: int, number: int) -> str:
         return skipped
     if not later:
         before = [n for n in sorted(kinds) if n + 1 < number and kinds[n] == kinds[number] and n + 1 in kinds]
-        return skipped if before and kinds[before[-1] + 1] == mine[number] else ""
+        if before and kinds[before[-1] + 1] == mine[number]:
+            return skipped
+        return ""
     earlier = [(kind, kinds[n - 1]) for n, kind in mine.items() if n > number and n - 1 in kinds]
     if earlier and all(a == b for a, b in earlier):
         return f"; it seems that rank {odd} made one extra operation before {operation_text(theirs[number])}"
@@ -365,7 +370,10 @@ def _waiting_roots(graph: WaitGraph) -> Localized | None:
         return _hang("inconclusive", [graph.ranks[n] for n in cycle], words + silent_nodes_text(graph))
     groups = [g for g in graph.groups if any(g.is_waiting(r.number) and not g.is_behind(r.number) for r in behind)]
     where = " and ".join(g.title for g in groups)
-    verbs = "blocks the others, but waits itself" if len(behind) == 1 else "block the others, but wait themselves"
+    if len(behind) == 1:
+        verbs = "blocks the others, but waits itself"
+    else:
+        verbs = "block the others, but wait themselves"
     words = f"{rank_names(graph, [r.number for r in behind])} {verbs} in {where}"
     outside = [graph.ranks[n] for n in sorted({n for g in groups for n in g.entered if not g.is_waiting(n)})]
     if outside:
@@ -378,7 +386,8 @@ def _waiting_roots(graph: WaitGraph) -> Localized | None:
 def _cycle(waits: Mapping[int, set[int]]) -> tuple[int, ...]:
     """Return one cycle of ranks that wait for each other, starting at its lowest rank; empty if there is none."""
     for start in sorted(waits):
-        path, seen = [start], {start}
+        path = [start]
+        seen = {start}
         stack = [iter(sorted(waits[start]))]
         while stack:
             following = next(stack[-1], None)
@@ -408,7 +417,10 @@ def _on_devices(graph: WaitGraph) -> Localized:
     if quiet and all(r.number in free for r in quiet):  # none of them waits for its device
         return _quiet_ranks(graph)
     moving = [r for r in devices.ranks.values() if r.makes_progress and 2 * r.observation.quiet_ms < r.timeout_ms]
-    cause = _NO_SUSPECT if set(devices.states.values()) == {"waits"} else "no rank is known to block the others"
+    if set(devices.states.values()) == {"waits"}:
+        cause = _NO_SUSPECT
+    else:
+        cause = "no rank is known to block the others"
     words = f"{devices.states_text()}: {cause}; {quiet_text(graph)}"
     return _hang("inconclusive", [], words, excused=_excused(graph, moving), is_network=cause == _NO_SUSPECT)
 
@@ -432,7 +444,9 @@ def _holding_up_replicas(graph: WaitGraph) -> Localized | None:
     if any(r.observation.blind or 2 * r.observation.quiet_ms < r.timeout_ms for r in stuck):
         return None
     stuck = [r for r in stuck if not _waits(graph, r)]  # a backward may wait in a group within the replica
-    return _hang("attributed", stuck, "; ".join(map(activity_text, stuck[:MAX_NAMED]))) if stuck else None
+    if not stuck:
+        return None
+    return _hang("attributed", stuck, "; ".join(map(activity_text, stuck[:MAX_NAMED])))
 
 
 def _silent_nodes(graph: WaitGraph, words: str = "") -> Localized | None:
@@ -494,4 +508,6 @@ def _hang(
 
 
 def _bounded(text: str) -> str:
-    return text if len(text) <= MAX_DETAIL else text[: MAX_DETAIL - 1] + "…"
+    if len(text) <= MAX_DETAIL:
+        return text
+    return text[: MAX_DETAIL - 1] + "…"

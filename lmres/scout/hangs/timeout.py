@@ -154,9 +154,14 @@ class Quiet:
     def saw(self, count: int, event_ms: int, now_ms: int) -> int:
         """Return the length of the pause that has just ended, or 0. ``count`` changes with every recorded event.
         ``event_ms``: when the newest event was recorded."""
-        passed_ms = min(max(0, now_ms - self._at_ms), self.MAX_TURN_MS) if self._count is not None else 0
-        first, moved = self._count is None, count != self._count
-        self._count, self._at_ms = count, now_ms
+        if self._count is not None:
+            passed_ms = min(max(0, now_ms - self._at_ms), self.MAX_TURN_MS)
+        else:
+            passed_ms = 0
+        first = self._count is None
+        moved = count != self._count
+        self._count = count
+        self._at_ms = now_ms
         if not moved:
             self.quiet_ms += passed_ms
             return 0

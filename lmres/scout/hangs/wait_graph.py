@@ -45,7 +45,9 @@ class Rank:
     @property
     def phase(self) -> str:
         """The worker's phase. A phase that only a newer version has counts as the program's own code."""
-        return self.observation.phase if self.observation.phase in PHASES else "user"
+        if self.observation.phase in PHASES:
+            return self.observation.phase
+        return "user"
 
     @property
     def is_stopped(self) -> bool:
@@ -198,12 +200,18 @@ def activity_text(rank: Rank) -> str:
         return f"{rank.named} cannot be observed ({observation.blind})"
     if observation.state == "Z":
         return f"{rank.named} {STATES['Z']}"
-    where = f", at {program_line(observation.stack)}" if observation.stack else ""
+    if observation.stack:
+        where = f", at {program_line(observation.stack)}"
+    else:
+        where = ""
     busy = ", using the processor" if observation.state == "R" else ""
     # Only quorum mode counts as a call of lmres. The other adapters wrap calls of the program.
     lines = [line for line in observation.stack if OURS.search(line) or not any(mark in line for mark in LIBRARIES)]
     is_in_ours = bool(lines) and any(folder in lines[-1] for folder in ("/lmres/quorum/", "/lmres/adapters/replica/"))
-    doing = "is in a call of lmres" if is_in_ours and rank.phase == "user" else DOING[rank.phase][0]
+    if is_in_ours and rank.phase == "user":
+        doing = "is in a call of lmres"
+    else:
+        doing = DOING[rank.phase][0]
     return f"{rank.named} {doing}{where}{busy}, without progress for {seconds(observation.quiet_ms)}"
 
 
@@ -218,7 +226,9 @@ def program_line(stack: Sequence[str]) -> str:
 
 
 def silent_nodes_text(graph: WaitGraph) -> str:
-    return f"; no report from {', '.join(graph.silent_nodes)}" if graph.silent_nodes else ""
+    if not graph.silent_nodes:
+        return ""
+    return f"; no report from {', '.join(graph.silent_nodes)}"
 
 
 def quiet_text(graph: WaitGraph) -> str:
@@ -227,7 +237,10 @@ def quiet_text(graph: WaitGraph) -> str:
 
 def rank_names(graph: WaitGraph, ranks: Sequence[int]) -> str:
     shown = [graph.ranks[r].named for r in ranks[:MAX_NAMED]]
-    more = f" and {len(ranks) - MAX_NAMED} more" if len(ranks) > MAX_NAMED else ""
+    if len(ranks) > MAX_NAMED:
+        more = f" and {len(ranks) - MAX_NAMED} more"
+    else:
+        more = ""
     return ", ".join(shown[:-1]) + (" and " if len(shown) > 1 else "") + shown[-1] + more
 
 
@@ -241,7 +254,9 @@ def plain_name(op: str) -> str:
 
 
 def who_waits(ranks: Collection[int]) -> str:
-    return f"rank {min(ranks)} waits" if len(ranks) == 1 else f"ranks {rank_ranges(ranks)} wait"
+    if len(ranks) == 1:
+        return f"rank {min(ranks)} waits"
+    return f"ranks {rank_ranges(ranks)} wait"
 
 
 def rank_ranges(ranks: Iterable[int]) -> str:

@@ -124,7 +124,9 @@ def read_gpu_message(line: str) -> tuple[Severity, str] | None:
 def _severity(xid: int, text: str) -> Severity:
     if xid == RECOVERY_XID and (action := _NEW_ACTION.search(text)):
         number = int(action[1], 16)
-        return "fault" if number in RECOVERY_ACTIONS else "warning" if number else "harmless"
+        if number in RECOVERY_ACTIONS:
+            return "fault"
+        return "warning" if number else "harmless"
     if xid in FATAL_XIDS or (xid in NVLINK5_XIDS and _FATAL_LINK.search(text)):
         return "fault"
     return "harmless" if xid in PROGRAM_XIDS else "warning"

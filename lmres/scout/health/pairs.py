@@ -24,7 +24,9 @@ class PairResult:
 
     @property
     def bytes_per_s(self) -> int:
-        return round(COLLECTIVE_BYTES[self.devices > 0] / self.seconds) if self.seconds > 0 else 0
+        if self.seconds > 0:
+            return round(COLLECTIVE_BYTES[self.devices > 0] / self.seconds)
+        return 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -48,7 +48,8 @@ def is_selected(choice: str, name: str) -> bool:
 
     It lists the beginnings of names, with ``=`` whole names, and with ``^`` those to leave out.
     """
-    listed, (device, _, port) = choice.removeprefix("^"), name.partition(":")
+    listed = choice.removeprefix("^")
+    (device, _, port) = name.partition(":")
     entries = [[*entry.split(":"), ""] for entry in listed.removeprefix("=").split(",") if entry]
     matches = str.__eq__ if listed.startswith("=") else str.startswith
     is_listed = any(matches(device, entry[0]) and entry[1] in ("", port) for entry in entries)
@@ -56,7 +57,9 @@ def is_selected(choice: str, name: str) -> bool:
 
 
 def is_any_active(ports: Sequence[Port]) -> bool | None:
-    return any(port.is_active for port in ports) if ports else None
+    if not ports:
+        return None
+    return any(port.is_active for port in ports)
 
 
 def active_text(ports: Sequence[Port]) -> str:
@@ -67,7 +70,8 @@ def active_text(ports: Sequence[Port]) -> str:
 
 def ports_reading(first: Mapping[str, Port], last: Mapping[str, Port], ports: Sequence[Port]) -> Reading:
     """``first``, ``last``: of the readings of each port in which it was active."""
-    now, fastest = {port.name: port for port in ports}, max((port.rate for port in first.values()), default=0.0)
+    now = {port.name: port for port in ports}
+    fastest = max((port.rate for port in first.values()), default=0.0)
     used = sorted(name for name, port in first.items() if port.is_chosen or port.rate == fastest)
     warning = ""
     for name in used:

@@ -37,8 +37,10 @@ SMALL_PART = 16
 MAX_QUOTA_WAIT = 0.5
 MAX_HOT = 0.1
 MAX_HOT_EVENTS_PER_S = 10.0
-MAX_ERROR_FRACTION, MIN_ERRORS_PER_S = 0.01, 1.0
-MAX_DROP_FRACTION, MIN_DROPS_PER_S = 0.05, 50.0
+MAX_ERROR_FRACTION = 0.01
+MIN_ERRORS_PER_S = 1.0
+MAX_DROP_FRACTION = 0.05
+MIN_DROPS_PER_S = 50.0
 CLOCK_JUMP_MS = 1_000
 LASTING_WARNINGS = frozenset({"cpu", "memory", "disk", "gpu", "network"})
 """Checks whose warnings describe a lasting state, not an event."""
@@ -191,16 +193,24 @@ def cpu_reading(before: Cpu | None, now: Cpu) -> Reading:
     hot = _rise(before.hot_ms, now.hot_ms) / passed_ms
     events = _rise(before.hot_events, now.hot_events) * 1000 / passed_ms
     if hot > MAX_HOT or (now.hot_ms is None and events > MAX_HOT_EVENTS_PER_S):
-        how = f"for {min(hot, 1):.0%} of the time" if hot > MAX_HOT else f"{events:.0f} times a second"
+        if hot > MAX_HOT:
+            how = f"for {min(hot, 1):.0%} of the time"
+        else:
+            how = f"{events:.0f} times a second"
         return Reading(check="cpu", status="unfit", found=f"a core was throttled by heat {how}", warning=warning)
     is_known = now.hot_ms is not None or now.hot_events is not None
-    found = "no throttling by heat" if is_known else "this system does not report throttling by heat"
+    if is_known:
+        found = "no throttling by heat"
+    else:
+        found = "this system does not report throttling by heat"
     return Reading(check="cpu", found=found, warning=warning)
 
 
 def _rise(before: int | None, now: int | None) -> int:
     """Return how far a counter rose; 0 if it is unknown or was reset."""
-    return max(0, now - before) if before is not None and now is not None else 0
+    if before is not None and now is not None:
+        return max(0, now - before)
+    return 0
 
 
 def network_reading(before: Network | None, now: Network) -> Reading:
@@ -217,12 +227,14 @@ def network_reading(before: Network | None, now: Network) -> Reading:
     found = f"{now.interface} has the address {now.address} and is up"
     if before is None or before.interface != now.interface or now.at_ms <= before.at_ms:
         return Reading(check="network", found=found)
-    seconds, packets = (now.at_ms - before.at_ms) / 1000, max(1, now.packets - before.packets)
+    seconds = (now.at_ms - before.at_ms) / 1000
+    packets = max(1, now.packets - before.packets)
     for word, rise, fraction, least in (
         ("errors", _rise(before.errors, now.errors), MAX_ERROR_FRACTION, MIN_ERRORS_PER_S),
         ("drops", _rise(before.drops, now.drops), MAX_DROP_FRACTION, MIN_DROPS_PER_S),
     ):
-        rate, share = rise / seconds, rise / (packets + rise)
+        rate = rise / seconds
+        share = rise / (packets + rise)
         if rate > least and share > fraction:
             found = f"{now.interface}: {rate:.0f} {word} a second, {share:.0%} of the packets"
             if word == "drops":
@@ -236,7 +248,10 @@ def clock_reading(before_ms: int | None, now_ms: int) -> Reading:
     if before_ms is None:
         return Reading(check="clock", found="nothing to compare with yet")
     jumped = now_ms - before_ms
-    warning = f"the wall clock jumped by {jumped / 1000:+.1f} s" if abs(jumped) > CLOCK_JUMP_MS else ""
+    if abs(jumped) > CLOCK_JUMP_MS:
+        warning = f"the wall clock jumped by {jumped / 1000:+.1f} s"
+    else:
+        warning = ""
     return Reading(check="clock", found=warning or "no jumps", warning=warning)
 
 
@@ -255,7 +270,10 @@ def gpu_reading(before: Iterable[Gpu], now: Iterable[Gpu]) -> Reading:
             return Reading(check="gpu", status="unfit", found=words)
     names = ", ".join(sorted({d.name for d in devices if d.name}))
     old = [f"{d.uncorrected} on GPU {d.index}" for d in devices if d.uncorrected]
-    warning = f"uncorrectable memory errors from before this run: {', '.join(old)}" if old else ""
+    if old:
+        warning = f"uncorrectable memory errors from before this run: {', '.join(old)}"
+    else:
+        warning = ""
     warning = warning or next((f"GPU {d.index} cannot be read fully: {d.unread}" for d in devices if d.unread), "")
     return Reading(check="gpu", found=f"{counted(len(devices), 'GPU')} without new faults ({names})", warning=warning)
 
@@ -285,7 +303,10 @@ def _gpu_fault(device: Gpu, before: Gpu | None) -> str:
         return "a faulty memory row will be replaced when the GPU is reset"
     if device.recovery_action in RECOVERY_ACTIONS:
         return f"the driver asks for {RECOVERY_ACTIONS[device.recovery_action]}"
-    was_up = before.links_up if before is not None and not device.is_unread else ()
+    if before is not None and not device.is_unread:
+        was_up = before.links_up
+    else:
+        was_up = ()
     down = [n for n in was_up if n not in (*device.links_up, *device.links_unread)]
     if down:
         return f"NVLink {', '.join(map(str, down))} went down"
@@ -340,7 +361,8 @@ class _CheckHistory:
         if self.skipped:
             return
         if reading.status == "unfit":
-            self.good, self.bad = 0, self.bad + 1
+            self.good = 0
+            self.bad = self.bad + 1
             self.until_ms = max(self.until_ms, now_ms + reading.lasting_ms)
             if self.reason is None and (reading.fact or self.bad >= TREND_READINGS):
                 self.reason = reading.found

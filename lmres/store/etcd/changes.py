@@ -94,13 +94,16 @@ class ChangeReader:
             if first.prefix not in self._areas and 0 < after <= known:
                 self._areas[first.prefix] = _Area(read=after, quiet=after + 1, seen=after)
                 self._watch(first.prefix, deadline)
-        success, failure = self._rewritten(txn.success), self._rewritten(txn.failure)
+        success = self._rewritten(txn.success)
+        failure = self._rewritten(txn.failure)
         result = self.send(replace(txn, success=success, failure=failure), deadline)
         asked, sent = (txn.success, success) if result.succeeded else (txn.failure, failure)
-        followed, revision = _followed(asked), result.revision
+        followed = _followed(asked)
+        revision = result.revision
         unmarked = enumerate(sent[len(sent) - len(asked) :])
         ran = [(followed.get(index), op) for index, op in unmarked if isinstance(op, (Range, Get))]
-        reads, done = [], []
+        reads = []
+        done = []
         for (wanted, op), entries in zip(ran, result.reads, strict=True):
             if wanted is None:
                 reads.append(entries if isinstance(op, Get) else _without_markers(entries))
@@ -112,7 +115,8 @@ class ChangeReader:
             reads.append(self.read_at(self._ranged(wanted), revision, deadline) if found is None else found)
             done.append((wanted, area, isinstance(op, Range) or found is None, reads[-1]))
         for wanted, area, by_range, changed in done:  # only now, because the caller gets nothing after an error
-            area.read, area.unasked = revision, 0
+            area.read = revision
+            area.unasked = 0
             if by_range:
                 area.seen = max(area.seen, revision)
             while area.events and area.events[0].mod_revision <= revision:

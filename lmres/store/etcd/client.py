@@ -92,7 +92,9 @@ class EtcdStore:
             result = self._changes.transact(txn, deadline)
             if self._role == "agent" and time.monotonic() >= self._renew_at_s:
                 self._renew(deadline)
-            return result if self._signer is None else self._signer.check(result)
+            if self._signer is None:
+                return result
+            return self._signer.check(result)
 
     def wait(self, prefixes: tuple[str, ...], *, after_revision: int, timeout_ms: int) -> bool:
         check_wait(prefixes)
@@ -103,7 +105,8 @@ class EtcdStore:
             watch = self._watch
             if watch is None or prefixes != watch.prefixes or after < watch.after:
                 self._drop_watch()
-                watch = self._watch = _Watch(self._start_watch(prefixes, after, deadline), prefixes, after)
+                watch = _Watch(self._start_watch(prefixes, after, deadline), prefixes, after)
+                self._watch = watch
             try:
                 changed = watch.wait(after, deadline)
             except messages.TokenExpired as error:
@@ -123,7 +126,8 @@ class EtcdStore:
 
     def is_cut_off(self, *, timeout_ms: int) -> bool:
         """Only a majority of the members can work without those that can be reached."""
-        members, endpoints = self._endpoints.members, self._endpoints.now
+        members = self._endpoints.members
+        endpoints = self._endpoints.now
         return members - sum(reached(endpoints, timeout_ms)) > members // 2
 
     def bye(self, *, timeout_ms: int) -> None:
@@ -141,12 +145,16 @@ class EtcdStore:
 
     def local_address(self) -> str | None:
         connection = self._connection
-        return None if connection is None else connection.local_address()
+        if connection is None:
+            return None
+        return connection.local_address()
 
     def clone(self) -> EtcdStore:
         other = EtcdStore(self.address, client_id=self._client_id, role=self._role, secret=self._secret)
-        other._endpoints, other._login = self._endpoints, self._login
-        other._member, other.cluster = self._member, self.cluster
+        other._endpoints = self._endpoints
+        other._login = self._login
+        other._member = self._member
+        other.cluster = self.cluster
         return other
 
     def follow(self, members: Sequence[KnownMember]) -> None:
@@ -157,11 +165,13 @@ class EtcdStore:
         found = tuple(endpoint for member in members for endpoint in member.endpoints)
         is_same = set(found) == set(self.endpoints) and len(members) == self._endpoints.members
         if found and not is_same and is_started_by_agents(members):
-            self._endpoints.now, self._endpoints.members = found, len(members)
+            self._endpoints.now = found
+            self._endpoints.members = len(members)
 
     def close(self) -> None:
         self._closed.set()
-        newest, watch = self._newest, self._watch
+        newest = self._newest
+        watch = self._watch
         for connection in (newest, self._connection, watch.connection if watch else None, *self._changes.watches()):
             if connection is not None:
                 connection.abort()  # a call in another thread ends now and releases the lock
@@ -227,7 +237,8 @@ class EtcdStore:
         for tried in range(len(endpoints)):
             host, port = self.endpoint
             share_s = deadline.must_left_s(f"{self._name}: no connection") / (len(endpoints) - tried)
-            connection = self._newest = MemberConnection(host, port, self.address.etcd)
+            connection = MemberConnection(host, port, self.address.etcd)
+            self._newest = connection
             try:
                 self._check_open()
                 connection.open(Deadline(max(1, int(share_s * 1000))), self._closed)

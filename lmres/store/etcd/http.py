@@ -42,7 +42,9 @@ class MemberConnection(Connection):
 
     def __init__(self, host: str, port: int, access: EtcdAccess) -> None:
         super().__init__(f"etcd at {host} port {port}")
-        self._host, self._port, self._access = host, port, access
+        self._host = host
+        self._port = port
+        self._access = access
         self._deadline = Deadline(0)
         self._received = bytearray()
         self._is_proven = False
@@ -188,7 +190,10 @@ class MemberConnection(Connection):
 
     def _closed(self) -> StoreUnavailable:
         if not self._is_proven and self._uses_other_protocol():
-            fault = "does not use TLS: remove" if self._access.has_tls else "needs TLS: give"
+            if self._access.has_tls:
+                fault = "does not use TLS: remove"
+            else:
+                fault = "needs TLS: give"
             return StoreDenied(f"{self._name} {fault} etcd_ca_cert, etcd_cert and etcd_key")
         return StoreUnavailable(
             f"{self._name}: the connection was closed before an answer: the member has ended, or another service uses "

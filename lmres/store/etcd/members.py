@@ -102,18 +102,24 @@ def next_step(
     members that are out of reach. ``is_first``: this agent has started no member yet.
     """
     if members is None:
-        return Step(address=own, founds=True) if own is not None else None
+        if own is None:
+            return None
+        return Step(address=own, founds=True)
     address = own or spare
     if address is None or not is_started_by_agents(members):
         return None
     before = next((member for member in members if address.peer_url in member.peer_urls), None)
     if before is not None:  # one of the first members may start late, but only once. One that was added has no name yet
         is_late = is_first and before.name and not before.client_urls
-        return Step(address=address, founds=True) if is_late else Step(address=address, removed=before)
+        if is_late:
+            return Step(address=address, founds=True)
+        return Step(address=address, removed=before)
     if len(members) < len(addresses):
         return Step(address=address)
     gone = next((member for member in members if member.id in lost), None)
-    return Step(address=address, removed=gone) if gone is not None else None
+    if gone is None:
+        return None
+    return Step(address=address, removed=gone)
 
 
 def is_started_by_agents(members: Sequence[KnownMember]) -> bool:

@@ -87,7 +87,8 @@ class TcpStore:
         return None if channel is None else channel.local_address()
 
     def clone(self) -> TcpStore:
-        endpoint, hello = (self._host, self._port), self._hello
+        endpoint = (self._host, self._port)
+        hello = self._hello
         other = TcpStore(endpoint, client_id=hello.client_id, role=hello.role, secret=self._secret)
         other.addresses = self.addresses
         other.store_id = self.store_id
@@ -126,7 +127,8 @@ class TcpStore:
 
     def _connected(self, deadline: Deadline) -> StoreChannel:
         is_new = self._channel is None
-        channel = self._channel = self._channel or StoreChannel(self._name, self._secret)
+        channel = self._channel or StoreChannel(self._name, self._secret)
+        self._channel = channel
         if self._closed.is_set():  # only now, because close() may have run just before the line above
             raise StoreUnavailable(f"{self._name}: this connection is closed")
         if not is_new:

@@ -111,7 +111,8 @@ class StoreEngine:
         first = bisect_left(self._keys, keys[0])
         del self._keys[first : first + len(keys)]
         for key in keys:
-            entry, area = self._entries.pop(key), area_of(key)
+            entry = self._entries.pop(key)
+            area = area_of(key)
             del self._areas[area][key]
             if not self._areas[area]:
                 del self._areas[area]

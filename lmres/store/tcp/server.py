@@ -119,7 +119,8 @@ class StoreServer:
     """The engine and its connections. All run in one event loop, so each request is atomic."""
 
     def __init__(self, options: ServerOptions, log: Callable[[str], None] = log) -> None:
-        self.options, self.log = options, log
+        self.options = options
+        self.log = log
         self.secret = read_secret(options.secret_file)
         self.engine = StoreEngine()
         self.lifetime = Lifetime(linger_ms=options.linger_ms, first_agent_ms=options.first_agent_ms)
@@ -133,7 +134,8 @@ class StoreServer:
 
     async def serve(self, listener: socket.socket) -> None:
         """Serve until no agent needs the store any more, or ``end`` is called."""
-        loop, log = asyncio.get_running_loop(), self.log
+        loop = asyncio.get_running_loop()
+        log = self.log
         loop.set_exception_handler(lambda _, context: log(f"event loop: {context.get('message')}"))
         server = await loop.create_server(lambda: ClientConnection(self), sock=listener, backlog=LISTEN_BACKLOG)
         log(f"store {self.store_id} listens on {listener.getsockname()[:2]}, process {os.getpid()}")
@@ -156,7 +158,10 @@ class StoreServer:
         """Report the running time since the last call to the lifetime table and to all connections."""
         now_s = asyncio.get_running_loop().time()
         # A very long time means that the process was stopped (rule 4).
-        ran_ms = round((now_s - self._counted_s) * 1000) if now_s - self._counted_s < _STOPPED_S else 0
+        if now_s - self._counted_s < _STOPPED_S:
+            ran_ms = round((now_s - self._counted_s) * 1000)
+        else:
+            ran_ms = 0
         self._counted_s = now_s
         self.lifetime.passed(ran_ms)
         for connection in list(self.connections):
@@ -353,7 +358,10 @@ def bind_endpoint(addresses: Sequence[str], port: int, *, is_public: bool = Fals
     that every process of this host chooses the same loopback address. Raises ConfigError if the port cannot be used at
     all.
     """
-    parsed = [] if is_public else [ipaddress.ip_address(address.partition("%")[0]) for address in addresses]
+    if is_public:
+        parsed = []
+    else:
+        parsed = [ipaddress.ip_address(address.partition("%")[0]) for address in addresses]
     try:
         if parsed and all(address.is_loopback for address in parsed):
             first = min(parsed, key=lambda address: (address.version, address))

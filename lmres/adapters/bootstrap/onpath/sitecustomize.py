@@ -31,7 +31,9 @@ class _WithoutLmres:
     """A finder that finds nothing. When torch is imported, it reports that this interpreter cannot import lmres."""
 
     def __init__(self, link: "str | None", error: Exception, is_worker: bool) -> None:
-        self._link, self._error, self._is_worker = link, error, is_worker
+        self._link = link
+        self._error = error
+        self._is_worker = is_worker
         self._is_reported = False
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> None:

@@ -73,7 +73,8 @@ class Mover:
         known, count = self._moved.get(id(node), (None, 0))
         mine = pass_of(live)
         loader = put("loader", mine.loader() if mine is not None else MISSING)
-        place, parts = PassPlace(*node.data), node.parts()
+        place = PassPlace(*node.data)
+        parts = node.parts()
         is_trusted = not (self.is_others or self.reads_again)
         is_written = "stream" in parts and is_trusted and not hides(self._graph, parts["stream"])
         if known is not None and not is_written and (now := pass_of(known)) is not None and now.delivered == count:
@@ -93,7 +94,10 @@ class Mover:
                 _count(iterator, place.delivered)
         elif "origin" in parts:
             origin = dict(put("origin", MISSING))
-            state = origin if is_trusted and place.batch_size and streams.can_skip(loader.dataset) else None
+            if is_trusted and place.batch_size and streams.can_skip(loader.dataset):
+                state = origin
+            else:
+                state = None
             with rng.kept_rng():
                 self._move_told(iterator, loader, place, origin, skips=state is not None)
         else:
@@ -144,22 +148,27 @@ class Mover:
         runs_out = place.is_over and loader.persistent_workers and state is None and len(notes) == loader.num_workers
         place = place._replace(is_over=False, indices=0) if runs_out else place
         if state is not None or place.is_over:  # no worker has anything to catch up on
-            notes, skipped = {worker: WorkerNote(0, note.data) for worker, note in notes.items()}, count
+            notes = {worker: WorkerNote(0, note.data) for worker, note in notes.items()}
+            skipped = count
         elif is_same and loader.num_workers:
             counts = (notes[worker].count if worker in notes else 0 for worker in range(loader.num_workers))
             skipped = min(counts) * loader.num_workers
+        elif is_stream(iterator):
+            skipped = 0
         else:
-            skipped = 0 if is_stream(iterator) else max(0, count - (0 if is_same else len(held)))
+            skipped = max(0, count - (0 if is_same else len(held)))
         before = dict(getattr(loader.sampler, "__dict__", {}))
         self._begin(iterator, loader, place, state, notes, skipped)
         if state is not None and not loader.num_workers:
             # The sampler may look at what it has loaded only at its first index, and until then it is written.
-            sampler, after = loader.sampler, getattr(loader.sampler, "__dict__", {})
+            sampler = loader.sampler
+            after = getattr(loader.sampler, "__dict__", {})
             if loaded := {name: each for name, each in after.items() if before.get(name) is not each}:
                 _pass(iterator).load_later(state, lambda: vars(sampler).update(loaded))
         lacking = count - skipped + (1 if runs_out else 0)  # only one more fetch shows the end
         self._fetch(iterator, lacking, held if not is_same else [])
-        mine, is_checked = _pass(iterator), not self.is_others and state is None and not place.is_over
+        mine = _pass(iterator)
+        is_checked = not self.is_others and state is None and not place.is_over
         mine.move.draws.clear()
         if mine.problem:
             self.differences.append(f"{_DIFFERS}: a loader worker could not load its state ({mine.problem})")
@@ -172,7 +181,8 @@ class Mover:
         """Move the pass of a stream that can be told how many batches to leave out."""
         if loader.num_workers:
             iterator._shutdown_workers()
-        dataset, count = loader.dataset, self._scaled(place, loader)
+        dataset = loader.dataset
+        count = self._scaled(place, loader)
         if skips and loader.batch_size not in (None, place.batch_size):
             count = place.delivered * place.batch_size // loader.batch_size
         if place.is_over:
@@ -194,9 +204,13 @@ class Mover:
             return place.delivered
         if self.is_others or (loader.batch_size or 0) != place.batch_size:
             self.note_length(place.length, length)
-            return min(length, max(1, (place.delivered - 1) * length // place.length + 1)) if place.delivered else 0
+            if not place.delivered:
+                return 0
+            return min(length, max(1, (place.delivered - 1) * length // place.length + 1))
         left = place.length - place.delivered  # the program may leave out the batches before its own checkpoint
-        return length - left if left < length < place.length else place.delivered
+        if left < length < place.length:
+            return length - left
+        return place.delivered
 
     def _begin(
         self,
@@ -218,7 +232,10 @@ class Mover:
             elif state is not None and type(indices) is itertools.islice:  # torchdata skips lazily without a state
                 iterator._sampler_iter = itertools.chain(list(itertools.islice(indices, 1)), indices)
 
-        rounds = skipped // loader.num_workers if loader.num_workers and state is None else 0
+        if loader.num_workers and state is None:
+            rounds = skipped // loader.num_workers
+        else:
+            rounds = 0
         move = PassMove(notes, rounds, skip if place.first or skipped else None, began_s=place.began_s)
         if not self.is_others:
             rng.set_rng(rng.unpack(place.made))
@@ -245,7 +262,9 @@ class Mover:
 
     def _fetch(self, iterator: LoaderIterator, count: int, held: list[object]) -> None:
         """Fetch so many batches. The last ones replace the contents of those that the program holds."""
-        mine, before, told_s = _pass(iterator), rng.pack(rng.get_rng()), time.monotonic()
+        mine = _pass(iterator)
+        before = rng.pack(rng.get_rng())
+        told_s = time.monotonic()
         for number in range(count):
             try:
                 next(iterator)
@@ -285,7 +304,9 @@ def _count(iterator: LoaderIterator, delivered: int) -> None:
 
 
 def _name(iterator: LoaderIterator) -> str:
-    return f"the stream {type(iterator._dataset).__name__}" if is_stream(iterator) else "a data loader"
+    if is_stream(iterator):
+        return f"the stream {type(iterator._dataset).__name__}"
+    return "a data loader"
 
 
 def overwrite(old: Any, new: Any) -> None:

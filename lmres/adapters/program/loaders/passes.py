@@ -89,10 +89,14 @@ class Pass:
         self.loader: Callable[[], DataLoader] = weakref.ref(loader) if holds else lambda: loader
         self.workers: int = loader.num_workers
         self.length = length_of(loader)
-        self.made, self.first, self.sampler = made, b"", b""
+        self.made = made
+        self.first = b""
+        self.sampler = b""
         self.began_s = time.time()
-        self.delivered = self.asked = 0
-        self.is_over = self.is_in_thread = False
+        self.delivered = 0
+        self.asked = 0
+        self.is_over = False
+        self.is_in_thread = False
         self.indices: object = None
         self.draws = SamplerDraws()
         self.first_batch = 0
@@ -108,7 +112,10 @@ class Pass:
     def place(self, iterator: LoaderIterator) -> PassPlace:
         indices = self.first_batch
         if self.indices is not None and not is_stream(iterator):
-            numbers = self.indices.tolist() if hasattr(self.indices, "tolist") else self.indices
+            if hasattr(self.indices, "tolist"):
+                numbers = self.indices.tolist()
+            else:
+                numbers = self.indices
             listed = numbers if isinstance(numbers, (list, tuple)) else [numbers]
             indices = zlib.crc32(repr([n for n in listed if type(n) is int or " at 0x" not in repr(n)]).encode())
         noted = (self.notes[at].count * self.workers if at in self.notes else 0 for at in range(self.workers))
@@ -136,7 +143,9 @@ class Pass:
         """Count a moved pass as if it had delivered so many batches."""
         if self.move.before_first is not None:  # no worker has asked for an index
             self.begin_order()
-        self.delivered, self.origin, self.is_over = delivered, origin, is_over
+        self.delivered = delivered
+        self.origin = origin
+        self.is_over = is_over
 
     def skip(self, indices: Iterator[object], count: int) -> None:
         """Note the generators, and leave out so many indices."""
@@ -158,7 +167,8 @@ class Pass:
         self.move.set_until = batch
 
     def load_later(self, state: object, load: Callable[[], None]) -> None:
-        self.move.state, self.move.load = state, load
+        self.move.state = state
+        self.move.load = load
 
     def begin_order(self) -> None:
         """Call it before an index is taken. At the first one it notes the generators, or skips to the place."""
@@ -208,7 +218,8 @@ def sampled(loader: DataLoader) -> dict[str, object]:
 
 
 def _view(iterator: LoaderIterator) -> GraphNode:
-    mine, label = pass_of(iterator), label_of(type(iterator))
+    mine = pass_of(iterator)
+    label = label_of(type(iterator))
     if mine is None and hasattr(fetcher := vars(iterator).get("_dataset_fetcher"), "dataset_iter"):
         return GraphNode(Kind.OBJECT, label, ["_dataset_fetcher"], [fetcher])
     if mine is None or (loader := mine.loader()) is None:
@@ -270,7 +281,8 @@ class Passes:
     def _begin(self, iterator: LoaderIterator, loader: DataLoader, made: bytes) -> Pass:
         if pass_of(iterator) is None:
             self._iterators[next(self._numbers)] = iterator
-        mine = vars(iterator)[_PASS] = Pass(loader, made)
+        mine = Pass(loader, made)
+        vars(iterator)[_PASS] = mine
         mine.batches, held = deque(maxlen=self._held), sampled(loader)
         try:
             mine.sampler = freeze(held, left_out=() if "dataset" in held else [loader.dataset])[0]
@@ -280,7 +292,8 @@ class Passes:
             mine.move.began_s = self._engine.lost_times[-1][0]
         if self._next_move is not None:
             mine.move, mine.first_batch = self._next_move
-            mine.notes, self._next_move = dict(mine.move.goals), None
+            mine.notes = dict(mine.move.goals)
+            self._next_move = None
         return mine
 
     def _init(self, original: Callable[..., object]) -> Callable[..., object]:
@@ -322,9 +335,12 @@ class Passes:
                 return original(iterator)
             if not mine.first or mine.move.before_first is not None:
                 mine.begin_order()
-            indices = mine.indices = mine.draws.draw(lambda: original(iterator), mine.move.draws)
+            indices = mine.draws.draw(lambda: original(iterator), mine.move.draws)
+            mine.indices = indices
             mine.asked += 1
-            return mine.task(iterator, indices) if mine.workers else indices
+            if mine.workers:
+                return mine.task(iterator, indices)
+            return indices
 
         return call
 

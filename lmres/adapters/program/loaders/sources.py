@@ -70,7 +70,8 @@ class Sources:
 
     def watch(self, found: Walk, batch: Callable[[], Number]) -> None:
         """Count the sources of this walk from now on. ``batch``: returns the hash of the batch of this forward."""
-        self.are_stale, new = False, {}
+        self.are_stale = False
+        new = {}
         for index, holder, place in _held(found.graph):
             source = found.objects[index]
             known = self._counted.get(id(source))
@@ -88,7 +89,10 @@ class Sources:
 
     def taken(self, found: Walk) -> list[SourceCount]:
         """Return the counts for the snapshot of this walk. A queue counts only if each step has taken from it."""
-        places = {id(each): at for at, each in enumerate(found.objects)} if self._counted else {}
+        if self._counted:
+            places = {id(each): at for at, each in enumerate(found.objects)}
+        else:
+            places = {}
         held = [(places[key], each) for key, each in self._counted.items() if key in places and each.since >= 0]
         held.sort(key=lambda pair: -len(list(opaque.inside(found.graph, [pair[0]]))))  # one may take from another
         return [
@@ -102,7 +106,8 @@ class Sources:
 
         The set-up may have moved it to the program's own checkpoint of ``own_step``. Then it has begun with another
         batch, and the items until that step are estimated from those of a step."""
-        mine, rate = self._counted.get(id(source)), then.at_forward / max(1, step - 1 - then.since)
+        mine = self._counted.get(id(source))
+        rate = then.at_forward / max(1, step - 1 - then.since)
         began_alike = mine is not None and then.began_like(mine)
         is_moved = own_step > then.since and not began_alike
         before_forward = max(0, round(rate) - (then.taken - then.at_forward))
@@ -127,7 +132,8 @@ class Sources:
         else:
             take = functools.partial(_get, source, alive)
         last: deque[object] = deque(maxlen=0 if hasattr(source, "__next__") else MAX_ANSWERS)
-        before, told_s = rng.pack(rng.get_rng()), time.monotonic()
+        before = rng.pack(rng.get_rng())
+        told_s = time.monotonic()
         for number in range(count):
             try:
                 last.append(take())
@@ -153,7 +159,10 @@ class Sources:
         known = {
             id(found.objects[twins[each.node]]): each for each in taken if each.node in placed and each.node in twins
         }
-        places = {id(each): at for at, each in enumerate(found.objects)} if self._counted else {}
+        if self._counted:
+            places = {id(each): at for at, each in enumerate(found.objects)}
+        else:
+            places = {}
         for key, counted in self._counted.items():
             if key in places and found.graph[places[key]].kind is Kind.ITERATOR:  # the restore has made it anew
                 inner = (found.objects[at] for at, _ in opaque.inside(found.graph, [places[key]]) if at != places[key])
@@ -189,7 +198,9 @@ def _held(graph: Graph) -> Iterator[tuple[int, int, Any]]:
 
 def _put(found: Walk, index: int, holder: int, place: Any, counted: Counted) -> bool:
     """Put the stand-in in one place of its source, and return whether that was possible."""
-    owner, source, kind = found.objects[holder], counted.source, found.graph[holder].kind
+    owner = found.objects[holder]
+    source = counted.source
+    kind = found.graph[holder].kind
     if opaque.is_queue(found.graph[index]):
         with contextlib.suppress(TypeError):  # it is written in C
             vars(source)["get"] = counted
@@ -198,7 +209,8 @@ def _put(found: Walk, index: int, holder: int, place: Any, counted: Counted) -> 
     if not hasattr(type(source), "__next__") or kind is Kind.TUPLE:
         return False
     if kind is Kind.SCOPE and type(place) is int:
-        flow, frame = flow_of(owner.frame.f_code), owner.frame
+        flow = flow_of(owner.frame.f_code)
+        frame = owner.frame
         slots = flow.iterators(frame.f_lasti)
         if place == len(slots) - 1 and flow.instructions[flow.index(frame.f_lasti)].opname in ("FOR_ITER", "SEND"):
             return False  # the running instruction has taken it

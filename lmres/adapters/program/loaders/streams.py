@@ -27,7 +27,8 @@ def is_stateful(loader: DataLoader) -> bool:
 
 def state_of(fetcher: Fetcher) -> list[object] | None:
     """Return the states of a fetcher's stream and of its iterator, None if they do not tell its place."""
-    dataset, iterator = fetcher.dataset, fetcher.dataset_iter
+    dataset = fetcher.dataset
+    iterator = fetcher.dataset_iter
     parts: tuple[Any, Any] = dataset, (iterator if iterator is not dataset else None)
     if not any(map(has_state, parts)) or lacks_buffer(dataset) or _loads_states_of_all_ranks(dataset):
         return None

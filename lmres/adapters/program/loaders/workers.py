@@ -103,7 +103,8 @@ class Restart:
     last task, and sends it back before the pass begins. Only a data pipe has such a seed."""
 
     def __init__(self, notes: dict[int, WorkerNote], goals: Mapping[int, WorkerNote]) -> None:
-        self.notes, self._goals = notes, goals
+        self.notes = notes
+        self._goals = goals
         _restarts[id(self)] = self
 
     def __reduce__(self) -> tuple[object, ...]:
@@ -153,13 +154,15 @@ class _Reader:
             with contextlib.suppress(Exception):  # then each note fails too, and the batches are read again
                 walk(_held(fetcher), self._baseline)
         if fetcher is not self._fetcher:
-            self._fetcher, self._count = fetcher, task.count
+            self._fetcher = fetcher
+            self._count = task.count
             self._goal = (task.notes or {}).get(answer.worker, self._goal)
         goal = self._goal
         self._count += 1
         if goal is not None and self._count <= goal.count:
             return answer
-        self._goal, state = None, None
+        self._goal = None
+        state = None
         try:
             state = _load(fetcher, goal) if goal is not None else None
         except Exception as error:
@@ -181,21 +184,32 @@ class _Reader:
             self._goal = WorkerNote(0, goal.data)
             return self._goal
         self._count = 0
-        return self._note(self._fetcher) if self._fetcher is not None else None
+        if self._fetcher is None:
+            return None
+        return self._note(self._fetcher)
 
     def _note(self, fetcher: Fetcher, *, is_bare: bool = False) -> WorkerNote | None:
         """Return None if the worker's state is not known. Its batches are read again then."""
-        began_s, data = time.thread_time(), None
+        began_s = time.thread_time()
+        data = None
         with contextlib.suppress(Exception):
-            held = {} if is_bare else _held(fetcher) | (_stream(fetcher) if self._count else {})
+            if is_bare:
+                held = {}
+            else:
+                held = _held(fetcher) | (_stream(fetcher) if self._count else {})
             frozen, graph = freeze(held, self._baseline)
             if "stream" in held and hides(graph, graph[0].values[-1]):
                 state = streams.state_of(fetcher)
-                frozen = freeze(_held(fetcher) | {"<state": state}, self._baseline)[0] if state else b""
+                if state:
+                    frozen = freeze(_held(fetcher) | {"<state": state}, self._baseline)[0]
+                else:
+                    frozen = b""
             if 0 < len(frozen) <= MAX_NOTE_BYTES:
                 data = nodes.encode((rng.pack(rng.get_rng()), frozen, getattr(fetcher, "ended", False)))
         self._next_note_s = time.monotonic() + (time.thread_time() - began_s) / NOTES_SHARE
-        return WorkerNote(self._count, data) if data is not None else None
+        if data is None:
+            return None
+        return WorkerNote(self._count, data)
 
 
 def _fetch_as_at(began_s: float, fetch: Callable[[], object]) -> object:
@@ -217,7 +231,9 @@ def _held(fetcher: Fetcher) -> dict[str, object]:
 
 
 def _stream(fetcher: Fetcher) -> dict[str, object]:
-    return {"stream": fetcher.dataset_iter} if hasattr(fetcher, "dataset_iter") else {}
+    if hasattr(fetcher, "dataset_iter"):
+        return {"stream": fetcher.dataset_iter}
+    return {}
 
 
 def _load(fetcher: Fetcher, note: WorkerNote) -> Any:
@@ -228,7 +244,8 @@ def _load(fetcher: Fetcher, note: WorkerNote) -> Any:
     if found.get("stream") is MISSING:
         raise ValueError("its stream could not be set to its place")
     if stream and "stream" in found:
-        fetcher.dataset_iter, fetcher.ended = found["stream"], ended
+        fetcher.dataset_iter = found["stream"]
+        fetcher.ended = ended
     rng.set_rng(rng.unpack(generators))
     if not note.count and "dataset" in found and _stream(fetcher):  # it was made from the data set as that was set up
         fetcher.dataset_iter = iter(fetcher.dataset)

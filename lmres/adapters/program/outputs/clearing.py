@@ -126,7 +126,8 @@ def hide(is_of_loop: Callable[[Path], bool], is_in_set_up: Callable[[], bool]) -
         return has_checkpoint
 
     def patched(name: str, original: Callable[..., Any], path: Any = ".", *args: object, **kwargs: object) -> object:
-        given, caller = functools.partial(original, path, *args, **kwargs), sys._getframe(1)
+        given = functools.partial(original, path, *args, **kwargs)
+        caller = sys._getframe(1)
         while caller.f_back is not None and module_of(caller).partition(".")[0] in sys.stdlib_module_names:
             caller = caller.f_back
         is_named = isinstance(path, (str, os.PathLike)) and kwargs.get("dir_fd") is None

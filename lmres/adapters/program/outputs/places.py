@@ -103,7 +103,8 @@ def is_of_loop(engine: Memory, path: str | Path) -> bool:
 
 def written_files() -> list[str]:
     """Return the files that this process has open for writing, beside its standard output and those of lmres."""
-    found, ours = [], os.environ.get("LMRES_STATE_DIR") or "\0"
+    found = []
+    ours = os.environ.get("LMRES_STATE_DIR") or "\0"
     standard = {os.path.realpath(f"/proc/self/fd/{number}") for number in (1, 2)}  # libraries duplicate them
     for number in sorted(map(int, os.listdir("/proc/self/fd"))):  # noqa: PTH208
         with contextlib.suppress(OSError):
@@ -156,7 +157,8 @@ def complete(engine: Memory, names: Mapping[str, str], then: Sequence[str], now:
 
 
 def _pairs(names: Mapping[str, str], then: Sequence[str], now: Sequence[str]) -> Iterator[tuple[Path, Path]]:
-    gone, found = [each for each in then if each not in now], list(names.items())
+    gone = [each for each in then if each not in now]
+    found = list(names.items())
     for new in (each for each in now if each not in then):
         for old in difflib.get_close_matches(new, gone, 1, 0.5):
             gone.remove(old)
@@ -172,7 +174,8 @@ def _pairs(names: Mapping[str, str], then: Sequence[str], now: Sequence[str]) ->
     for pair in found:
         old_path, new_path = (Path(os.path.abspath(each)) for each in pair)  # noqa: PTH100
         while old_path.name == new_path.name and old_path.name:
-            old_path, new_path = old_path.parent, new_path.parent
+            old_path = old_path.parent
+            new_path = new_path.parent
         if old_path != new_path and os.path.lexists(old_path) and old_path not in new_path.parents:
             yield old_path, new_path
 
@@ -195,8 +198,10 @@ def _missing(engine: Memory, old: Path, new: Path) -> Iterator[tuple[Callable[[P
     began = engine.learned.get(LOOP_BEGAN, 0)
     is_input = new.is_dir() and any(each.is_file() and each.lstat().st_ctime < began for each in new.iterdir())
     for source in _walk(old):
-        name, then = source.relative_to(old), source.lstat()
-        target, is_folder = new / name, stat.S_ISDIR(then.st_mode)
+        name = source.relative_to(old)
+        then = source.lstat()
+        target = new / name
+        is_folder = stat.S_ISDIR(then.st_mode)
         is_numbered = re.search(r"\d", str(name)) and "tfevents" not in source.name
         if not os.path.lexists(target):
             is_lost = is_numbered and engine.is_lost(str(source)) and source.suffix not in _LOGS

@@ -50,7 +50,8 @@ def follow(engine: Memory, places: Mapping[Path, Path]) -> None:
 
 
 def _purge_lost_steps(engine: Memory, module: ModuleType) -> None:
-    original, start = module.FileWriter.add_event, module.SessionLog(status=module.SessionLog.START)
+    original = module.FileWriter.add_event
+    start = module.SessionLog(status=module.SessionLog.START)
     continued: set[str] = set()
     highest_of_setup: dict[str, int] = {}
     imported_s = int(time.time())
@@ -61,7 +62,8 @@ def _purge_lost_steps(engine: Memory, module: ModuleType) -> None:
             return original(self, event, step, walltime)
         if engine.phase == "seek":  # it was written before the snapshot
             return None
-        name, step = _HIGHEST + os.path.normpath(self.get_logdir()), int(step)
+        name = _HIGHEST + os.path.normpath(self.get_logdir())
+        step = int(step)
         highest, events = engine.learned.get(name, (-1, None))
         if engine.phase == "setup":
             if step == 0 and highest >= 0:
@@ -98,7 +100,8 @@ def _is_alone(module: ModuleType, folder: str, step: int, writers: dict[str, int
             size += file.stat().st_size
             if size > MAX_OTHER_BYTES:
                 return False
-            data, at = file.read_bytes(), 0
+            data = file.read_bytes()
+            at = 0
             while at < len(data):
                 end = at + _HEAD_BYTES + int.from_bytes(data[at : at + 8], "little")
                 event, at = module.Event.FromString(data[at + _HEAD_BYTES : end]), end + _TAIL_BYTES

@@ -99,11 +99,14 @@ def _continue_wandb(wandb: ModuleType, run_id: str, init: Callable[..., object])
 
 def _keep_params(client: Any, known: dict[str, set[str]]) -> None:
     """MLflow raises if a parameter gets another value, such as a port or the time. So each keeps its first one."""
-    log_one, log_all = client.log_param, client.log_batch
+    log_one = client.log_param
+    log_all = client.log_batch
 
     @patches.replacing(table.TRACKERS, client, "log_param")
     def log_param(self: object, run_id: str, key: str, value: object, *args: object, **kwargs: object) -> object:
-        return value if key in known.get(run_id, ()) else log_one(self, run_id, key, value, *args, **kwargs)
+        if key in known.get(run_id, ()):
+            return value
+        return log_one(self, run_id, key, value, *args, **kwargs)
 
     @patches.replacing(table.TRACKERS, client, "log_batch")
     def log_batch(

@@ -64,15 +64,21 @@ class ForLoop:
 
     def __init__(self, path: str, scope: Scope, loop: SourceLoop, slot: int) -> None:
         assert scope.frame is not None
-        self.loop, node = loop, loop.statement.node
-        self.path, self.scope, self.node, self._frame, self._slot = path, scope, node, scope.frame, slot
+        self.loop = loop
+        node = loop.statement.node
+        self.path = path
+        self.scope = scope
+        self.node = node
+        self._frame = scope.frame
+        self._slot = slot
         self.text = f"for {ast.unparse(node.target)} in {ast.unparse(node.iter):.80}"
         self.names = loop.names
         self.parts = list(inside(frames.on_stack(self._frame, slot)))
 
     def take_until(self, is_there: Callable[[dict[str, Any]], bool], limit: int) -> dict[str, Any] | None:
         """Take items until the target's variables are right, and return these. None: they never are."""
-        iterator, found = self.parts[0], self.scope.variables()
+        iterator = self.parts[0]
+        found = self.scope.variables()
         items = copy.copy(iterator) if type(iterator) in SEQUENCES else iterator
         if not self.loop.take_until(map(next, itertools.repeat(items, limit)), found, lambda: is_there(found)):
             return None
@@ -105,7 +111,10 @@ class ForLoop:
                 frames.set_count(each, counts.get(following - 1, following - 1 + batches) + 1)
             elif type(each) in (*SEQUENCES, itertools.count):
                 is_range = type(each) is RANGE_ITERATOR
-                shown = str(next(copy.copy(each), "")) if is_range else repr(each)[len("count(") : -1]
+                if is_range:
+                    shown = str(next(copy.copy(each), ""))
+                else:
+                    shown = repr(each)[len("count(") : -1]
                 last = int(shown) - 1 if shown.isdigit() else MISSING
                 deque(itertools.islice(each, max(0, counts[last] - last if last in counts else batches)), maxlen=0)
                 are_counters &= type(each) in (RANGE_ITERATOR, itertools.count)
@@ -131,7 +140,9 @@ def evaluated(text: str, scope: Scope, given: Mapping[str, object]) -> Any:
         node = ast.parse(text, mode="eval").body
         if {ast.unparse(each.func) for each in ast.walk(node) if isinstance(each, ast.Call)} <= {"range", "len"}:
             found = eval(text, {**scope.frame.f_globals, **scope.variables(), **given})
-            return found if type(found) in (int, range) or isinstance(node, (ast.List, ast.Tuple)) else None
+            if type(found) in (int, range) or isinstance(node, (ast.List, ast.Tuple)):
+                return found
+            return None
     return None
 
 
@@ -142,7 +153,8 @@ def _counted(node: ast.AST, scope: Scope) -> tuple[str, Any]:
         case ast.For(target=ast.Name(id=name)):
             return name, evaluated(ast.unparse(node.iter), scope, {})
         case ast.While(test=ast.Compare(left=ast.Name(id=name), ops=[ast.Lt() | ast.LtE() as op], comparators=[end])):
-            now, bound = scope.variables().get(name), evaluated(ast.unparse(end), scope, {})
+            now = scope.variables().get(name)
+            bound = evaluated(ast.unparse(end), scope, {})
             counts = [each for each in node.body if ast.unparse(each) == f"{name} += 1"]
             if type(now) is type(bound) is int and len(counts) == 1:
                 stop = bound + 1 if isinstance(op, ast.LtE) else bound
@@ -164,7 +176,11 @@ def count_rounds(
             at, count = _place(captured, parts.get(loop.statement.node, ()))
             if items and same(first.get(key := f"{path}.{name}", items[0]), items[0]):
                 is_among = type(values.get(key)) is type(items[0]) and type(items[0]) in (int, float, str)
-                at, count = items.index(values[key]) if is_among and values[key] in items else math.nan, len(items)
+                if is_among and values[key] in items:
+                    at = items.index(values[key])
+                else:
+                    at = math.nan
+                count = len(items)
             found.append((at, count))
     return found
 
@@ -190,7 +206,8 @@ def library_counters(scopes: Mapping[str, Scope], captured: Captured, passes: It
     batches = captured.step * max([1, *named(r"\w*accum\w*(steps|counts|factor|batches|iter)").values()])
     before, length = _place(captured, passes)
     if (told := max(named("epoch_length").values(), default=length)) != length and told > 0:
-        before, length = batches % told, told
+        before = batches % told
+        length = told
     epoch = 0 if before == batches or (len(loops) == 1 and math.isnan(before)) else (batches - before) / length
     if not (epoch >= 0 and float(epoch).is_integer()):
         return None
@@ -242,8 +259,12 @@ def begin_at_rounds(values: Mapping[str, object]) -> None:
     begun: set[SourceLoop] = set()
 
     def on_line(frame: FrameType, event: str, _: object) -> Any:
-        scope, function = scope_of(frame), function_of(frame)
-        owner = module_of(frame).replace(".", "/") if scope.names is frame.f_globals else frame.f_code.co_name
+        scope = scope_of(frame)
+        function = function_of(frame)
+        if scope.names is frame.f_globals:
+            owner = module_of(frame).replace(".", "/")
+        else:
+            owner = frame.f_code.co_name
         for head in (
             each for each in function.loops if each.head == frame.f_lasti and each.target and each not in begun
         ):
@@ -258,9 +279,9 @@ def begin_at_rounds(values: Mapping[str, object]) -> None:
 
     def on_call(frame: FrameType, event: str, _: object) -> Any:
         code = frame.f_code
-        return (
-            on_line if (code.co_name == "<module>" or code.co_name in names) and is_program(code.co_filename) else None
-        )
+        if (code.co_name == "<module>" or code.co_name in names) and is_program(code.co_filename):
+            return on_line
+        return None
 
     names = {owner for owner, _ in goals}
     for traced in (on_line, on_call):
@@ -279,7 +300,8 @@ def stop_tracing() -> None:
 def untrace(tracer: object) -> None:
     for frame, _ in traceback.walk_stack(sys._getframe()):
         if frame.f_trace == tracer:
-            frame.f_trace, frame.f_trace_opcodes = None, False
+            frame.f_trace = None
+            frame.f_trace_opcodes = False
 
 
 def has_values(goals: Mapping[str, object], found: Mapping[str, object]) -> bool:
@@ -289,7 +311,10 @@ def has_values(goals: Mapping[str, object], found: Mapping[str, object]) -> bool
 def inside(iterator: object, depth: int = 6) -> Iterator[Any]:
     """Yield an iterator, and those that it takes its items from. A generator's own counters are left out."""
     yield iterator
-    held = gc.get_referents(iterator) if depth and pass_of(iterator) is None and type(iterator) not in SEQUENCES else []
+    if depth and pass_of(iterator) is None and type(iterator) not in SEQUENCES:
+        held = gc.get_referents(iterator)
+    else:
+        held = []
     for kinds in ((FrameType, tuple), (dict,)):
         held = [part for each in held for part in (gc.get_referents(each) if type(each) in kinds else [each])]
     for each in held:
@@ -312,7 +337,9 @@ def move_loader(
     ``before``: the batches of the pass before the present step, if the framework knows that."""
     mine = pass_of(iterator)
     assert mine is not None
-    loader, held, here = mine.loader(), list(mine.batches), mine.delivered
+    loader = mine.loader()
+    held = list(mine.batches)
+    here = mine.delivered
     length = mine.length or MISSING
     if loader.persistent_workers and note.length:  # its passes were counted as one
         note = note._replace(delivered=(note.delivered - 1) % (note.length + 1) + 1)
@@ -327,7 +354,10 @@ def move_loader(
         if note.length not in (0, length):
             mover.note_length(note.length, mine.length)
             start = min(int(start * mover.stretch), mine.length - 1)
-        first = note.states[1] if 0 < note.delivered < len(note.states) and not loader.num_workers else b""
+        if 0 < note.delivered < len(note.states) and not loader.num_workers:
+            first = note.states[1]
+        else:
+            first = b""
         mover.move(iterator, loader, PassPlace(start, False, note.states[0], first, b"", 0, 0, 0, {}, False))
         batches = deque()
         for number in range(start + 1, start + here + 1):
@@ -336,7 +366,10 @@ def move_loader(
             batches.extend(itertools.islice(iterator, 1))
         for each in holders[:1] if len(batches) < here else ():  # it has fetched ahead, and must notice the end
             next(each, None)
-    right = [copy.deepcopy(each) for each in list(batches)[-len(held) :]] if start < here else list(batches)
+    if start < here:
+        right = [copy.deepcopy(each) for each in list(batches)[-len(held) :]]
+    else:
+        right = list(batches)
     for old, new in zip(held if iterator._auto_collation or is_stream(iterator) else (), right, strict=False):
         overwrite(old, new)
     return start

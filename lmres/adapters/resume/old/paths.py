@@ -48,7 +48,8 @@ def old_scopes(frame: FrameType) -> dict[str, Scope]:
     running = [each for each in stack(frame) if not each.f_code.co_filename.startswith("<")]
     found: dict[str, Scope] = {}
     for at, each in enumerate(running):
-        scope, is_own = scope_of(each), is_program(each.f_code.co_filename)
+        scope = scope_of(each)
+        is_own = is_program(each.f_code.co_filename)
         number = sum(is_program(inner.f_code.co_filename) is is_own for inner in running[at + 1 :])
         name = f"{'' if is_own else LIBRARY}{number}:{each.f_code.co_name}"
         found[module_of(each).replace(".", "/") if is_own and scope.names is each.f_globals else name] = scope
@@ -91,7 +92,8 @@ def write_paths(roots: Mapping[str, Scope], setters: Mapping[str, Setter], passi
         if (value is None or value is MISSING) and (".len" in node or all(part[0] == "[" for part in node)):
             value = [] if ".len" in node else {}
         elif type(value) is tuple or (type(value) in (list, dict) and variable(path) in passing and path[0] != LIBRARY):
-            kind, value = type(value), list(value) if type(value) is tuple else copy.copy(value)
+            kind = type(value)
+            value = list(value) if type(value) is tuple else copy.copy(value)
             return kind(fill(value, node, path))
         return fill(value, node, path)
 
@@ -121,7 +123,9 @@ def plain(then: Any, now: Any) -> Any:
     if type(then) is dict:
         return complex(then["real"], then["imag"])
     is_number = type(now).__module__ == "numpy" and not hasattr(now, "__len__") and type(then) in (bool, int, float)
-    return type(now)(then) if is_number or (isinstance(now, PurePath) and type(then) is str) else then
+    if is_number or (isinstance(now, PurePath) and type(then) is str):
+        return type(now)(then)
+    return then
 
 
 def _is_plain(node: dict[str, Any] | None) -> bool:
@@ -132,7 +136,9 @@ def _is_plain(node: dict[str, Any] | None) -> bool:
 def _key(owner: Any, part: str) -> Any:
     if part[0] == ".":
         return int(part[1:]) if part[1:].isdigit() else part[1:]
-    return list(owner)[int(part[2:-1])] if part[1] == "#" else ast.literal_eval(part[1:-1])
+    if part[1] == "#":
+        return list(owner)[int(part[2:-1])]
+    return ast.literal_eval(part[1:-1])
 
 
 def _get(owner: Any, part: str) -> Any:
@@ -143,18 +149,27 @@ def _get(owner: Any, part: str) -> Any:
         if type(owner) is Scope:
             return owner.variables()[name]
         if part[0] == "<":
-            return Scope(owner.gi_frame) if type(owner) is GeneratorType and owner.gi_frame else inspect.unwrap(owner)
+            if type(owner) is GeneratorType and owner.gi_frame:
+                return Scope(owner.gi_frame)
+            return inspect.unwrap(owner)
         if type(owner) is FunctionType:
             return frames.contents((owner.__closure__ or ())[owner.__code__.co_freevars.index(name)])
         if isinstance(owner, dict):
             return dict.get(owner, _key(owner, part), MISSING)
         if isinstance(owner, _LISTS):
-            return len(owner) if name == "len" else owner[_key(owner, part)]
+            if name == "len":
+                return len(owner)
+            return owner[_key(owner, part)]
         for members in ("_modules", "_parameters", "_buffers") if isinstance(owner, torch.nn.Module) else ():
             if name in vars(owner)[members]:
                 return vars(owner)[members][name]
-        found = owner.__self__ if type(owner) is MethodType else inspect.getattr_static(owner, name)
-        return found.__get__(owner) if type(found) is MemberDescriptorType else found
+        if type(owner) is MethodType:
+            found = owner.__self__
+        else:
+            found = inspect.getattr_static(owner, name)
+        if type(found) is MemberDescriptorType:
+            return found.__get__(owner)
+        return found
     return MISSING
 
 

@@ -48,8 +48,12 @@ class Phases:
     ) -> None:
         self.left: list[str] = []
         """The loops that were left."""
-        self._engine, self._captured, self._sandbox = attempt.engine, attempt.captured, attempt.sandbox
-        self._notes, self._first, self._values = notes, first, values
+        self._engine = attempt.engine
+        self._captured = attempt.captured
+        self._sandbox = attempt.sandbox
+        self._notes = notes
+        self._first = first
+        self._values = values
         self._before: float = math.nan if notes.started_at else 0
         """The steps of these loops. NaN: they cannot be counted."""
         self._excused: set[str] = set()
@@ -59,7 +63,8 @@ class Phases:
 
     def ended(self, scopes: Mapping[str, Scope], *, has_new_settings: bool) -> int:
         """Return how many of the running loops had ended at the snapshot. Raises StateMismatch if that is not known."""
-        step, stack = self._captured.step, running_in(scopes)
+        step = self._captured.step
+        stack = running_in(scopes)
         outer = stack[: next((at + 1 for at, (_, scope, _) in enumerate(stack) if scope.is_in_loop), 0)]
         is_own = bool(outer) and outer[-1][0][0] != LIBRARY
         running, outer = ([each for each in part if each[0][0] != LIBRARY] for part in (stack, outer))
@@ -73,8 +78,10 @@ class Phases:
         if has_new_settings or (self.left and self._engine.attempts != self._attempts + 1):
             self._before = math.nan
         rounds = count_rounds(scopes, self._captured, self._values, self._first)
-        done, total = _done(rounds), math.prod(count for _, count in rounds)
-        made, has_twin = step - self._before, _has_twin(outer, running)
+        done = _done(rounds)
+        total = math.prod(count for _, count in rounds)
+        made = step - self._before
+        has_twin = _has_twin(outer, running)
         self._before += total
         if is_shown:
             return len(rounds)
@@ -82,7 +89,8 @@ class Phases:
         if done < total and (made <= done <= made + len(self.left) or (0 < made < done and done % made == 0)):
             return 0
         if rounds[1:] and len(used) == 1 and (siblings := _siblings(running)):
-            self._before, (at, count) = math.nan, rounds[-1]
+            self._before = math.nan
+            (at, count) = rounds[-1]
             within = made - _done(rounds[:-1]) * (count + sum(siblings))
             if within == at or (len(siblings) == 1 and count <= within < count + sum(siblings)):
                 return int(within != at)
@@ -104,7 +112,8 @@ class Phases:
         paths = {variable(path) for path in (*self._values, *self._notes.tensors)}
         functions, at_first = ({_function(path) for path in each} for each in (paths, self._first))
         for path, scope, frame in outer:
-            now, code = scope.variables(), frame.f_code
+            now = scope.variables()
+            code = frame.f_code
             has_values = any(type(each) in (int, float, str) for each in now.values())
             if has_values and _function(path) not in functions and (self.left or _function(path) in at_first):
                 return True
@@ -198,7 +207,8 @@ def _walk(nodes: Iterable[ast.AST], *kinds: type) -> list[Any]:
 def _later(frame: FrameType, level: int = 0) -> list[Any]:
     """Return the statements that can follow a frame's running loop of this level, or else its present statement."""
     function = function_of(frame)
-    loops, present = function.running(frame), function.statement_at(frame.f_lineno or 0)
+    loops = function.running(frame)
+    present = function.statement_at(frame.f_lineno or 0)
     if present is None:
         return []
     end = loops[level].end if loops else present.last
@@ -214,7 +224,10 @@ def _trains(node: ast.AST, frame: FrameType, running: Functions) -> bool:
     def called(node: ast.AST) -> set[tuple[type, str]]:
         return {(type(each.func), ast.unparse(each.func).rpartition(".")[2]) for each in _walk([node], ast.Call)}
 
-    wanted = {each for each in called(present.node) if each[1] in inner} if present is not None else set()
+    if present is not None:
+        wanted = {each for each in called(present.node) if each[1] in inner}
+    else:
+        wanted = set()
     return not called(node).isdisjoint({(ast.Attribute, "backward"), *wanted})
 
 

@@ -71,13 +71,18 @@ class OldWriter(VariableWriter):
     """Writes the variables of formats 1 to 4. It is made at the first training forward in a loop."""
 
     def __init__(self, attempt: ResumeAttempt, frame: FrameType, changes: Changes) -> None:
-        engine, captured, contents = attempt.engine, attempt.captured, attempt.contents
+        engine = attempt.engine
+        captured = attempt.captured
+        contents = attempt.contents
         old_loops.stop_tracing()
         self._is_others = attempt.is_shared or attempt.resharding is not None
         """Whether another rank has taken the snapshot."""
         super().__init__(captured, Mover(contents.passes, [], is_others=self._is_others))
-        self._attempt, self._engine, self._captured = attempt, engine, captured
-        self._notes, self._differences = OldNotes.of(captured), attempt.proof.findings.differences
+        self._attempt = attempt
+        self._engine = engine
+        self._captured = captured
+        self._notes = OldNotes.of(captured)
+        self._differences = attempt.proof.findings.differences
         self._scopes = paths.old_scopes(frame)
         self._lent: list[tuple[torch.Tensor, torch.Tensor]] = []
         self._stepped: set[int] = set()
@@ -86,7 +91,8 @@ class OldWriter(VariableWriter):
         is_mid_round = captured.step > 1 and used.count(captured.step - 1) > 1
         self._early_steps = engine.attempts + 1 + used.count(captured.step) if is_mid_round else 0
         """With several optimizers the snapshot may be from the middle of a round, after so many of them had stepped."""
-        first, changed = json.loads(captured.note(upgrade.FIRST_VALUES)), self._notes.changed
+        first = json.loads(captured.note(upgrade.FIRST_VALUES))
+        changed = self._notes.changed
         self._values = {path: first[path] for path in first.keys() - self._notes.gone} | changed
         self._phases = Phases(attempt, self._notes, first, self._values)
         self._steady = {
@@ -123,7 +129,8 @@ class OldWriter(VariableWriter):
 
     def is_due(self, frame: FrameType, *, moves: bool) -> bool:
         """If the snapshot is of a later loop, leave the running ones."""
-        phases, engine = self._phases, self._engine
+        phases = self._phases
+        engine = self._engine
         if phases.is_leaving:
             return False
         self._scopes = paths.old_scopes(frame)
@@ -176,7 +183,8 @@ class OldWriter(VariableWriter):
     def _counterparts(self, kind: str) -> Iterable[tuple[int, Any]]:
         """Pair the known objects with the captured ones that were used last: the others may have been garbage."""
         known = getattr(self._engine.objects, kind)
-        here, used = list(known), self._captured.notes.used[kind]
+        here = list(known)
+        used = self._captured.notes.used[kind]
         if kind == "roots" and not self._phases.left:  # the others have not been called yet, and are searched for
             classes = [each["class"] for each in self._captured.loaded.meta[kind]]
             first = [at for at, step in enumerate(used) if step >= self._captured.step - 1][:1]
@@ -229,7 +237,8 @@ class OldWriter(VariableWriter):
 
     def _move(self, loops: list[ForLoop], values: Mapping[str, Any], counters: Counters) -> dict[str, Any]:
         """Move all iterators. Return the new values of the loops' targets, by path."""
-        moved, targets = self._move_loaders(values, counters), dict[str, Any]()
+        moved = self._move_loaders(values, counters)
+        targets = dict[str, Any]()
         limit = MAX_ITEMS_A_STEP * (self._captured.step + 1)
         for loop in loops:
             goals = {name: values[path] for name in loop.names if (path := f"{loop.path}.{name}") in values}
@@ -249,7 +258,8 @@ class OldWriter(VariableWriter):
                     raise TooShort(f"its loop '{loop.text}' does not reach {goals}")
                 if loop is loops[-1] and found:
                     self._lend(held, [found.get(name) for name in loop.names])
-                is_found, goals = bool(found), (found or {}) | goals
+                is_found = bool(found)
+                goals = (found or {}) | goals
             targets |= {f"{loop.path}.{name}": value for name, value in goals.items()}
             if not is_found:
                 self._differences.append(f"the state lacks the place or the order of the loop '{loop.text}'")
@@ -260,7 +270,12 @@ class OldWriter(VariableWriter):
         notes = notes_of(self._captured)
         named = [then for path, then in values.items() if path.lower().endswith("epoch") and type(then) is int]
         sets_epoch = any("set_epoch" in s.frame.f_code.co_names for _, s in self._with_generators() if s.frame)
-        epochs = [counters.epoch] if counters.epoch is not None else named if sets_epoch else []
+        if counters.epoch is not None:
+            epochs = [counters.epoch]
+        elif sets_epoch:
+            epochs = named
+        else:
+            epochs = []
         here = [(each, mine) for each in self._attempt.contents.passes if (mine := pass_of(each)) and not mine.is_over]
         cycles = [each for each in gc.get_objects() if type(each) is itertools.cycle]
         counts = [then for then in values.values() if type(then) is int and 0 <= then <= self._captured.step]
@@ -306,7 +321,8 @@ class OldWriter(VariableWriter):
     # -- variables -----------------------------------------------------------------------------------------------------
 
     def _write_variables(self, values: Mapping[str, object], arguments: Arguments | None) -> None:
-        notes, assigned = self._notes, paths.assigned_in(running_in(self._scopes))
+        notes = self._notes
+        assigned = paths.assigned_in(running_in(self._scopes))
         scopes = list(self._scopes.values())
         called = list(itertools.dropwhile(lambda each: not each.is_in_loop, scopes))[1:]
         held = [each.variables() for each in called if each.frame is not None]
@@ -330,7 +346,9 @@ class OldWriter(VariableWriter):
     def _plain(self, then: Any, now: Any) -> object:
         for old, new in self.renames.items() if type(then) is str else ():
             then = then.replace(old, new)
-        return then if any(_tensors(then)) else paths.plain(then, now)
+        if any(_tensors(then)):
+            return then
+        return paths.plain(then, now)
 
     def _tensor(self, path: str) -> torch.Tensor:
         return self._captured.loaded.tensors[self._captured.items[path]]
@@ -338,7 +356,8 @@ class OldWriter(VariableWriter):
     def _put_tensor(self, path: str, passing: set[int], now: Any) -> object:
         """What passes through the loop gets new memory, since its own may be that of a data set. With another rank's
         state it is this rank's data, and stays."""
-        then, resharding = self._tensor(path), self._attempt.resharding
+        then = self._tensor(path)
+        resharding = self._attempt.resharding
         shape, dtype = self._notes.tensors[path]
         parameters = (each for root in self._engine.objects.roots for each in root.parameters())
         if type(now).__name__ == "ndarray":
@@ -352,7 +371,9 @@ class OldWriter(VariableWriter):
         if not isinstance(now, torch.Tensor):
             is_free = type(now) in (int, float) or ((now is None or now is MISSING) and path[0] != LIBRARY)
             device = next(parameters, torch.empty(0)).device  # the snapshot lacks it, but most are with the model
-            return then.to(device, copy=True) if is_free and list(then.shape) == shape else MISSING
+            if is_free and list(then.shape) == shape:
+                return then.to(device, copy=True)
+            return MISSING
         is_plain = type(now) is torch.Tensor
         has_moved = is_plain and now._base is not None and now.storage_offset() != self._notes.offsets.get(path, 0)
         if is_plain and (id(now) in passing or has_moved or (list(now.shape), str(now.dtype)) != (shape, dtype)):

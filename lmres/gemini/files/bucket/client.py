@@ -80,7 +80,9 @@ class Client:
     def options(self, configured: dict[str, object]) -> dict[str, object]:
         """Return the arguments for the back end. ``configured``: those in the user's configuration of fsspec."""
         limits: dict[str, object] = {"connection_timeout": 10, "read_timeout": int(REQUEST_S)}
-        return {**limits, "max_concurrency": _AZURE_BLOCKS, **configured} if self._is_azure else {}
+        if not self._is_azure:
+            return {}
+        return {**limits, "max_concurrency": _AZURE_BLOCKS, **configured}
 
     def _key(self, url: Url) -> str:
         return str(url)[len(str(self.root)) + 1 :]
@@ -95,7 +97,8 @@ class Client:
 
     def request(self, url: Url, call: Callable[[AbstractFileSystem], T], *, tries: int | None = None) -> T:
         """Return the result of a call that gets the file system."""
-        end_s, tried = time.monotonic() + PATIENCE_S, 0
+        end_s = time.monotonic() + PATIENCE_S
+        tried = 0
         while True:
             fs = None
             try:

@@ -66,7 +66,8 @@ def _answer(error: BaseException) -> tuple[int, str, str]:
     for cause in _causes(error):
         response = getattr(cause, "response", None)
         if isinstance(response, dict):  # botocore
-            said, status = response.get("Error", {}), response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0)
+            said = response.get("Error", {})
+            status = response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0)
             return status, said.get("Code") or "", said.get("Message") or ""
         status = getattr(cause, "status_code", None) or getattr(cause, "code", None)  # Azure, gcsfs
         if isinstance(status, int) and status >= 300:
@@ -96,7 +97,9 @@ def kind_of(error: BaseException, *, may_be_absent: bool = True) -> Kind:
         return "refused"
     if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
         return "full"
-    return "rejected" if isinstance(error, (ValueError, TypeError, NotImplementedError)) else "failed"
+    if isinstance(error, (ValueError, TypeError, NotImplementedError)):
+        return "rejected"
+    return "failed"
 
 
 def without_secrets(text: str) -> str:
@@ -116,9 +119,13 @@ def failure(kind: Kind, error: BaseException, url: Url) -> OSError:
     status, code, message = _answer(error)
     said = " ".join(dict.fromkeys(filter(None, (str(status or ""), code, without_secrets(message)))))
     said = said or ("no answer in time" if "Timeout" in type(error).__name__ else type(error).__name__)
-    service, root = SERVICES.get(url.scheme), url.root
+    service = SERVICES.get(url.scheme)
+    root = url.root
     login = service.login if service else "the configuration of fsspec"
-    server = f"the network, and {service.endpoint}" if service else "the network and the server"
+    if service:
+        server = f"the network, and {service.endpoint}"
+    else:
+        server = "the network and the server"
     number, text = {
         "no bucket": (errno.EACCES, f"the bucket {root} does not exist: create it, or correct its name"),
         "no login": (errno.EACCES, f"no login for {root} was found ({said}): give one by {login}"),
@@ -132,4 +139,6 @@ def failure(kind: Kind, error: BaseException, url: Url) -> OSError:
         "unreachable": (errno.EHOSTUNREACH, f"{root} cannot be reached ({said}): check {server}"),
         "failed": (errno.EIO, f"{root} fails ({said}): check the server, and that it has room"),
     }[kind]
-    return StoreRefusal(number, text) if number == errno.EACCES else StoreFailure(number, text)
+    if number == errno.EACCES:
+        return StoreRefusal(number, text)
+    return StoreFailure(number, text)

@@ -27,7 +27,8 @@ class PartWindow:
     """Bounds the parts in flight. Each quick part allows one more, up to ``most``, and each slow one takes one away."""
 
     def __init__(self, most: int) -> None:
-        self.size, self.most = LEAST_IN_FLIGHT, most
+        self.size = LEAST_IN_FLIGHT
+        self.most = most
         self._used = 0
         self._changed = threading.Condition()
 
@@ -75,7 +76,8 @@ class MultipartClient(Client, ABC):
                 self._abort(*self._unaborted.popleft())
 
     def upload_parts(self, url: Url, length: int, size: int, fill: Fill) -> None:
-        upload, tags = self._create(url), dict[int, str]()
+        upload = self._create(url)
+        tags = dict[int, str]()
         if upload is None:
             super().upload_parts(url, length, size, fill)
             return

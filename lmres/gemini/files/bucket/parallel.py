@@ -16,7 +16,9 @@ def in_parallel(work: Callable[[T], object], items: Iterable[T], threads: int) -
 
     After an error no more work begins. It is raised when all that has begun is over.
     """
-    left, lock, errors = iter(items), threading.Lock(), list[BaseException]()
+    left = iter(items)
+    lock = threading.Lock()
+    errors = list[BaseException]()
     started: list[threading.Thread] = []
 
     def run() -> None:

@@ -94,12 +94,15 @@ class Bucket:
         """Only reading shows that."""
 
     def read_small(self, path: Url) -> bytes:
-        size, version = self.size(path), self._entry(path).version
+        size = self.size(path)
+        version = self._entry(path).version
         read = _content if version else _content.__wrapped__
         return self._once("read", path, lambda _: read(self._client, path, size, version))
 
     def read(self, path: Url, offset: int, into: memoryview, reached: Callable[[int], None] = lambda _: None) -> None:
-        lock, arrived, whole = threading.Lock(), set[int](), 0
+        lock = threading.Lock()
+        arrived = set[int]()
+        whole = 0
 
         def read_range(start: int) -> None:
             nonlocal whole
@@ -151,7 +154,9 @@ class Bucket:
 
     def probe(self, directory: Url) -> Probed:
         """Try each right that snapshots need. The listing is first, since some servers create a bucket for a write."""
-        path, data, doing = directory / f".probe-{secrets.token_hex(8)}", secrets.token_bytes(64), "list files"
+        path = directory / f".probe-{secrets.token_hex(8)}"
+        data = secrets.token_bytes(64)
+        doing = "list files"
         try:
             self._client.list(path)
             doing = "write a file"

@@ -67,11 +67,14 @@ class CopyAnnouncer:
         for holder in self._holders.values():
             if new:  # a peer may have dropped copies at the change of generation, so it has to confirm them again
                 holder.answers.clear()
-                holder.full, holder.since_s = "", self._services.loop.attended_s
+                holder.full = ""
+                holder.since_s = self._services.loop.attended_s
         for peer in wanted:
             if peer not in self._holders:
                 # The link calls back from the loop only, when the holder is in place, and never after it is closed.
-                up, down, receive = partial(self._up, peer), partial(self._down, peer), partial(self._receive, peer)
+                up = partial(self._up, peer)
+                down = partial(self._down, peer)
+                receive = partial(self._receive, peer)
                 link = VaultLink(self._services, peer, on_up=up, on_down=down, on_message=receive)
                 self._holders[peer] = _Holder(link, self._services.loop.attended_s)
         self._reported = None
@@ -124,7 +127,10 @@ class CopyAnnouncer:
         return 1 + sum(not holder.excluded for holder in self._holders.values()), 1 + len(self._holders)
 
     def _message(self, copy: Copy) -> messages.Manifest:
-        need = self._ranks[copy.rank].memory.need if copy.rank in self._ranks else None
+        if copy.rank in self._ranks:
+            need = self._ranks[copy.rank].memory.need
+        else:
+            need = None
         return messages.Manifest(
             generation=self._generation,
             copy=copy,
@@ -158,7 +164,10 @@ class CopyAnnouncer:
             case messages.CopyNotHeld():
                 if message.final:
                     holder.note(message.rank, message.key, is_held=False)
-                what = "will not hold a copy" if message.final else "has no copy yet, trying again"
+                if message.final:
+                    what = "will not hold a copy"
+                else:
+                    what = "has no copy yet, trying again"
                 self._services.log(f"{peer.node_id} {what} of rank {message.rank}, {message.key}: {message.why}")
         self._services.changed()
 

@@ -54,11 +54,15 @@ class CopyBuffers:
 
     def note(self, manifest: Manifest, *, lacks_shared: bool) -> bool:
         """Note what an announced snapshot needs. Return whether the needs have changed."""
-        copy, owner = manifest.copy, (manifest.parts_address, manifest.parts_port)
-        before, known = self._one_each(None), self._sizes.get(copy.rank)
-        own, shared = whole_pages(max(copy.own.length, manifest.own_bytes)), whole_pages(copy.shared.length)
+        copy = manifest.copy
+        owner = (manifest.parts_address, manifest.parts_port)
+        before = self._one_each(None)
+        known = self._sizes.get(copy.rank)
+        own = whole_pages(max(copy.own.length, manifest.own_bytes))
+        shared = whole_pages(copy.shared.length)
         if known is not None:
-            own, shared = max(own, known.own), max(shared, known.shared)
+            own = max(own, known.own)
+            shared = max(shared, known.shared)
         self._sizes[copy.rank] = _Sizes(owner, own, shared)
         lacked = self._lacked.setdefault(copy.key, {})
         if lacks_shared:

@@ -72,7 +72,8 @@ class CoordinatorLink:
             self._generation = assignment.generation
             calm = tuple(key for key in self.verdict.calm if safe and key <= safe and not assignment.is_resized)
             self.verdict = GroupVerdict(number=-1, safe=safe, kept=calm, calm=calm)
-            self._reported, self._sent_number = None, -1
+            self._reported = None
+            self._sent_number = -1
             self.local = None
             self._listeners.clear()
             if assignment.world_size != self._world_size:
@@ -96,7 +97,7 @@ class CoordinatorLink:
             certifier = None
             if options.compare != "off":
                 base = None if assignment.late or assignment.is_resized else safe  # no vault has digests of it
-                certifier = self._certifier = Certifier(
+                certifier = Certifier(
                     members=members,
                     origin=self._generation,
                     base=base,
@@ -106,6 +107,7 @@ class CoordinatorLink:
                     in_files=options.anchors_in_files,
                     learned=LearnedChecks() if self._certifier is None else self._certifier.hand_on(),
                 )
+                self._certifier = certifier
             self.local = Coordinator(
                 members=members,
                 safe=safe,
@@ -184,7 +186,8 @@ class CoordinatorLink:
             self._services.loop.after(_COLLECT_S, self._judge)
 
     def _judge(self) -> None:
-        collected, self._collected = [item for item in self._collected if item[0] is self.local], []
+        collected = [item for item in self._collected if item[0] is self.local]
+        self._collected = []
         if self.local is not None and collected:
             every_s = self._services.options.durable_every_s
             if every_s is not None:
@@ -208,7 +211,10 @@ class CoordinatorLink:
             self._services.emit("covered", msgspec.to_builtins(certifier.group.coverage.pop(0)))
         while coordinator.files.news:
             item = coordinator.files.news.pop(0)
-            newest = "no step is" if item.in_files is None else f"step {item.in_files.step} is"
+            if item.in_files is None:
+                newest = "no step is"
+            else:
+                newest = f"step {item.in_files.step} is"
             if item.problem:
                 failed = f"checkpoints cannot be written ({item.node_id}: {item.problem})"
                 reason = f"{failed}. Training goes on, {newest} complete in files, and each later checkpoint is tried"
@@ -226,7 +232,8 @@ class CoordinatorLink:
         if self.local is None or not self.local.has_heard_all:
             return
         self._report_news(self.local)
-        is_new, self._sent_number = verdict.number != self._sent_number, verdict.number
+        is_new = verdict.number != self._sent_number
+        self._sent_number = verdict.number
         for channel in list(self._listeners) if is_new else to:
             channel.send(messages.Verdict(self._generation, self.local.verdict_for(self._listeners.get(channel, ""))))
         if is_new:
@@ -295,9 +302,8 @@ class ReaderHolds:
         kept = [key for key in (coordinator.safe, *coordinator.verdict().kept) if key is not None and in_memory]
         key = next((key for key in kept if step in (None, key.step)), None)
         step = step if key is None else key.step
-        hold = self._holds[channel] = _ReaderHold(
-            coordinator=coordinator, step=step, key=key, heard_s=self._services.loop.attended_s
-        )
+        hold = _ReaderHold(coordinator=coordinator, step=step, key=key, heard_s=self._services.loop.attended_s)
+        self._holds[channel] = hold
         self._apply()
         channel.send(messages.StepHeld(key, self._services.options.durable_directory))
         self._check(channel, hold)

@@ -84,7 +84,8 @@ class VaultLink:
             case messages.VaultWelcome() if message.node_id != self.peer.node_id:
                 channel.close(f"{message.node_id} answered instead")
             case messages.VaultWelcome():
-                self.up, self.reason = True, ""
+                self.up = True
+                self.reason = ""
                 self.on_up()
             case messages.ClientRefused():
                 channel.close(message.why)

@@ -38,7 +38,8 @@ class VaultVisit:
         except VaultAway:
             self.close()
             raise
-        self.parts_port, self.copy_address = welcome.parts_port, welcome.copy_address
+        self.parts_port = welcome.parts_port
+        self.copy_address = welcome.copy_address
 
     def ask(self, message: messages.VaultMessage, expected: type[_Answer]) -> _Answer:
         try:
@@ -47,7 +48,10 @@ class VaultVisit:
         except (OSError, RecordError) as error:
             raise VaultAway(f"{self._name} does not answer ({error})") from error
         if not isinstance(answer, expected):
-            why = answer.why if isinstance(answer, messages.ClientRefused) else f"it sent {answer!r:.100}"
+            if isinstance(answer, messages.ClientRefused):
+                why = answer.why
+            else:
+                why = f"it sent {answer!r:.100}"
             raise VaultAway(f"{self._name} refuses: {why}")
         return answer
 
@@ -104,9 +108,13 @@ class PartLocator:
 
     def _take_answer(self, peer: VaultPeer, answer: Future[dict[str, PartHolder]]) -> bool:
         """Store an answer. Return whether it settles what this vault has."""
-        error = answer.exception() if answer.done() else TimeoutError(f"no answer in {ASK_S:g} s")
+        if answer.done():
+            error = answer.exception()
+        else:
+            error = TimeoutError(f"no answer in {ASK_S:g} s")
         if error is not None:
-            error = error.__cause__ if isinstance(error, VaultAway) and error.__cause__ else error
+            if isinstance(error, VaultAway) and error.__cause__:
+                error = error.__cause__
             self._problems[peer] = str(error)
             return not isinstance(error, OSError) or isinstance(error, ConnectionError)
         self._problems.pop(peer, None)

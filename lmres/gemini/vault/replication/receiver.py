@@ -106,7 +106,8 @@ class CopyReceiver:
 
     def manifest(self, channel: VaultChannel, message: messages.Manifest) -> None:
         """Handle the announcement of a sealed snapshot."""
-        copy, offer = message.copy, _Offer(message, channel)
+        copy = message.copy
+        offer = _Offer(message, channel)
         if message.generation < self._generation:
             offer.answer_not_held(f"generation {message.generation} is over", final=True)
             return
@@ -129,7 +130,8 @@ class CopyReceiver:
         if assignment.generation != self._generation:
             self._generation = assignment.generation
             self._verdict = GroupVerdict()
-            self.has_new_key = self._is_starved = False
+            self.has_new_key = False
+            self._is_starved = False
             self.buffers.begin()
             self.close()  # snapshots of the old generation are no longer needed
             for held in self._held.values():
@@ -179,7 +181,8 @@ class CopyReceiver:
         return [record for held in self._held.values() for record in held.records]
 
     def copies(self) -> list[Copy]:
-        has, copies = self.services.contents.has, [record.copy for record in self._records()]
+        has = self.services.contents.has
+        copies = [record.copy for record in self._records()]
         return [replace(copy, has=tuple(name for name, part in copy.parts() if has(part))) for copy in copies]
 
     def close(self) -> None:
@@ -200,7 +203,8 @@ class CopyReceiver:
         ready = [offer for offer in list(held.offers.values()) if self._is_ready(held, offer)]
         if not ready or not self._is_budgeted or len(held.records) >= self.buffers.count:
             return
-        offer, copy = ready[0], ready[0].copy
+        offer = ready[0]
+        copy = ready[0].copy
         lacking = [name for name in PART_NAMES if not self.services.contents.has(copy.part(name))]
         digests = {copy.part(name).digest for name in lacking}
         if digests & self._in_flight:
@@ -217,7 +221,8 @@ class CopyReceiver:
         del held.offers[copy.key]
         held.pulling = True
         self._in_flight |= digests
-        record, owner = _Record(copy, segments), (offer.manifest.parts_address, offer.manifest.parts_port)
+        record = _Record(copy, segments)
+        owner = (offer.manifest.parts_address, offer.manifest.parts_port)
         if owner not in self._pullers:
             self._pullers[owner] = puller_for(self.services, *owner, offer.manifest.copy_address, is_copy=True)
         pull = partial(self._pull, self._pullers[owner], record)
@@ -225,7 +230,8 @@ class CopyReceiver:
 
     def _is_ready(self, held: _HeldRank, offer: _Offer) -> bool:
         """Return whether this offer is to be fetched now. Drop one that is out of date or can be answered at once."""
-        manifest, copy = offer.manifest, offer.copy
+        manifest = offer.manifest
+        copy = offer.copy
         if manifest.generation > self._generation:
             return False  # this vault will enter that generation in a moment
         why = self.buffers.refused.get((manifest.parts_address, manifest.parts_port))
@@ -257,7 +263,8 @@ class CopyReceiver:
     def _pull(self, puller: Puller, record: _Record) -> None:
         """Fetch the missing parts, in a thread."""
         for name, segment in record.segments.items():
-            part, began_s = record.copy.part(name), time.monotonic()
+            part = record.copy.part(name)
+            began_s = time.monotonic()
             with segment.view(0, part.length) as view:
                 puller.pull(part, view)
             if part.length >= _TIMED_BYTES:

@@ -151,9 +151,13 @@ class Puller(AbstractContextManager["Puller"]):
             pool.shutdown(cancel_futures=True)
 
     def _fetch(self, part: StatePart, into: memoryview, chunk: _Chunk) -> _Chunk:
-        useless, end_s, copy_address, detour = 0, time.monotonic() + self.limits.total_s, self.copy_address, ""
+        useless = 0
+        end_s = time.monotonic() + self.limits.total_s
+        copy_address = self.copy_address
+        detour = ""
         while True:
-            before, left_s = chunk.have, self._left_s(part, end_s)
+            before = chunk.have
+            left_s = self._left_s(part, end_s)
             try:
                 with self._connection(copy_address or self.address, left_s, may_reuse=not detour) as sock:
                     self._receive(sock, part, into, end_s, chunk)
@@ -198,7 +202,8 @@ class Puller(AbstractContextManager["Puller"]):
     @contextlib.contextmanager
     def _connection(self, address: str, left_s: float, *, may_reuse: bool) -> Iterator[socket.socket]:
         """Lend a connection that ``close`` can end. It is kept for the next request unless there was an error."""
-        timeout_s, kept = min(self.limits.idle_s, left_s), self._kept() if may_reuse else None
+        timeout_s = min(self.limits.idle_s, left_s)
+        kept = self._kept() if may_reuse else None
         try:
             sock = kept or socket.create_connection((address, self.port), timeout=timeout_s)
         except OSError as error:
@@ -326,7 +331,8 @@ class PartServer:
                 sock.sendall(pack(messages.NoPart()))
                 return
             sock.sendall(pack(messages.PartFollows(place.part.length)), socket.MSG_MORE if request.length else 0)
-            offset, end = request.start, min(request.start + request.length, place.part.length)
+            offset = request.start
+            end = min(request.start + request.length, place.part.length)
             while offset < end:
                 count = min(end - offset, _SEND_BYTES)
                 count = self.rate.take(count) if request.is_copy else count

@@ -34,7 +34,8 @@ class Detectors:
     """The detectors of one agent, which the control thread drives as one."""
 
     def __init__(self, context: AgentContext, worker_group: WorkerGroup) -> None:
-        self._context, self._worker_group = context, worker_group
+        self._context = context
+        self._worker_group = worker_group
         self.is_on = context.attach and context.policy.detection.enabled
         self._corruption: queue.SimpleQueue[tuple[int, Mapping[str, Any]]] = queue.SimpleQueue()
         self._judge_works = True
@@ -92,7 +93,8 @@ class Detectors:
         self._context.poke()
 
     def judge_corruption(self) -> None:
-        context, generation = self._context, self._worker_group.generation
+        context = self._context
+        generation = self._worker_group.generation
         while not self._corruption.empty():
             (at_ms, found), view = self._corruption.get(), context.agent.own
             try:
@@ -119,16 +121,23 @@ class Detectors:
     @property
     def facts(self) -> tuple[object, ...]:
         """Records for the other agents."""
-        hang_report = self._hang_monitor.alarm.report if self._hang_monitor is not None else None
+        if self._hang_monitor is not None:
+            hang_report = self._hang_monitor.alarm.report
+        else:
+            hang_report = None
         return tuple(filter(None, (self._health_monitor.record, hang_report, *self._pair_checks.facts)))
 
     @property
     def checked(self) -> Checked | None:
-        return self._pair_checks.state if self._checks_pairs else None
+        if not self._checks_pairs:
+            return None
+        return self._pair_checks.state
 
     @property
     def paces(self) -> tuple[RankPace, ...]:
-        return self._hang_monitor.paces if self._hang_monitor is not None else ()
+        if self._hang_monitor is None:
+            return ()
+        return self._hang_monitor.paces
 
     def close(self) -> None:
         self.round_trips.close()

@@ -78,7 +78,10 @@ class HangMonitor:
         self, context: AgentContext, worker_group: WorkerGroup, plan: Plan, slot: int, history: History
     ) -> None:
         """``history``: of the program's pauses, kept for the next generation."""
-        self._context, self._worker_group, self._plan, self._history = context, worker_group, plan, history
+        self._context = context
+        self._worker_group = worker_group
+        self._plan = plan
+        self._history = history
         self.generation = plan.generation
         self.alarm = HangAlarm(context, plan.generation, history, nodes=len(plan.active))
         self.paces: tuple[RankPace, ...] = ()
@@ -89,7 +92,8 @@ class HangMonitor:
         self._frozen: dict[int, Silence] = {}
         self._seen: dict[int, WatchedWorker] = {}
         self._reported_off: set[tuple[int, str]] = set()
-        self._learned = self._over = False
+        self._learned = False
+        self._over = False
         self._wake = threading.Event()
         self._thread = threading.Thread()
 
@@ -104,7 +108,10 @@ class HangMonitor:
 
     def follow(self, outcome: Outcome) -> None:
         """Take from the records what this thread needs. Called by the control thread after each round."""
-        epoch = self._context.agent.view.get(Epoch) if self._context.is_replica else None
+        if self._context.is_replica:
+            epoch = self._context.agent.view.get(Epoch)
+        else:
+            epoch = None
         self._is_in_epoch = epoch is not None and outcome.group in epoch.slots
         plan = outcome.plan
         if self._slow_ranks is not None and plan is not None and plan.generation == self.generation:
@@ -174,7 +181,8 @@ class HangMonitor:
         may have the only training state. The other ranks of its replica may end a moment before the time is over
         here. Their exit explains nothing, so the plan asks for a report. Half of the time is enough then.
         """
-        process, place = read_process(worker.training_pid), worker.place
+        process = read_process(worker.training_pid)
+        place = worker.place
         if process is None or process.state not in "Tt":
             self._frozen.pop(worker.pid, None)
             return
@@ -207,7 +215,10 @@ class HangMonitor:
             self._report_off_once(seen, "watch", f"its progress can not be recorded: {reported.unwatched}")
         elif reported.attached and reported.unwatched is None and at_ms - seen.began_ms > UNARMED_MS:
             hands_off = self._plan.fallback.hands_off
-            why = "it runs without protection" if hands_off else "the program has not imported torch"
+            if hands_off:
+                why = "it runs without protection"
+            else:
+                why = "the program has not imported torch"
             self._report_off_once(seen, "torch", f"{why}, so its progress is unknown")
         elif seen.in_exit_handlers and seen.quiet.quiet_ms >= seen.timeout_ms:
             self._report_off_once(seen, "exit", "its program has ended; the run waits for its threads or exit handlers")
@@ -229,7 +240,10 @@ class HangAlarm:
     def __init__(self, context: AgentContext, generation: int, history: History, *, nodes: int) -> None:
         self.report: HangReport | None = None
         self.asked = threading.Event()
-        self._context, self._generation, self._history, self._nodes = context, generation, history, nodes
+        self._context = context
+        self._generation = generation
+        self._history = history
+        self._nodes = nodes
         self._reported_ms = -ANSWER_MS
         self._alarm: tuple[tuple[int, int], ...] = ()
         self._has_warned = False
@@ -297,7 +311,10 @@ def _fitting(hang_report: HangReport, most_bytes: int = MAX_REPORT_BYTES) -> Han
         workers = []
         for worker in hang_report.workers:
             groups = [replace(g, recent=g.recent[-marks:], ranks=g.ranks if has_ranks else ()) for g in worker.groups]
-            stack = tuple(line[:300] for line in innermost(worker.stack, lines)) if lines else ()
+            if lines:
+                stack = tuple(line[:300] for line in innermost(worker.stack, lines))
+            else:
+                stack = ()
             workers.append(replace(worker, groups=tuple(groups) if has_groups else (), stack=stack))
         cut = replace(hang_report, workers=tuple(workers))
         if len(encode(cut)) <= most_bytes:

@@ -82,13 +82,16 @@ class HealthMonitor:
         """The record for the other agents; None while the host has always been fit."""
         if not self._was_unfit:
             return None
-        me, reason = self._context.me, self._fitness.reason or self._pair_fault
+        me = self._context.me
+        reason = self._fitness.reason or self._pair_fault
         return HostHealth(node_id=me.node_id, incarnation=me.incarnation, fit=not reason, reason=reason)
 
     @property
     def port_fault(self) -> str:
         """Why this host is unfit, if an RDMA port is among the reasons; else ""."""
-        return self._fitness.reason if rdma.CHECK in self._fitness.failed else ""
+        if rdma.CHECK in self._fitness.failed:
+            return self._fitness.reason
+        return ""
 
     def set_pair_fault(self, fault: str) -> None:
         """Add the verdict of a check with other hosts: what is wrong with this one, or ""."""
@@ -120,7 +123,10 @@ class HealthMonitor:
 
     def _run(self) -> None:
         self._checks = Checks(self._settings, self.host)
-        judge, interval_s, is_first, due_s = Judge(), self._settings.interval_s, True, 0.0
+        judge = Judge()
+        interval_s = self._settings.interval_s
+        is_first = True
+        due_s = 0.0
         with contextlib.closing(self._checks) as checks:
             while not self._closing.wait(due_s - time.monotonic()):
                 due_s = time.monotonic() + interval_s
@@ -209,7 +215,8 @@ class PairChecks:
         return Checked(is_trusted=self._is_trusted, generation=self._cleared, wanted=wanted)
 
     def follow(self, outcome: Outcome) -> None:
-        view, plan = self._agent.view, outcome.plan
+        view = self._agent.view
+        plan = outcome.plan
         if plan is None or outcome.standing == "ended":
             self.close(0)
             return
@@ -234,7 +241,8 @@ class PairChecks:
             check.cancel(wait_s)
 
     def _serve_others(self) -> None:
-        view, me = self._agent.view, self._agent.me.node_id
+        view = self._agent.view
+        me = self._agent.me.node_id
         asking = view.derived("pair checks", self._asking)
         for asker in self._records.keys() - {me, OF_PLAN}:
             if asker not in asking or asking[asker].token != self._records[asker].record.token:
@@ -246,7 +254,8 @@ class PairChecks:
 
     def _asking(self) -> dict[str, PairCheck]:
         """Return the open requests of other nodes for this one as their partner."""
-        view, me = self._agent.view, self._agent.me.node_id
+        view = self._agent.view
+        me = self._agent.me.node_id
         found = (each for _, each in view.under(PairCheck) if each.by != me and me in each.ring and not each.is_done)
         begun = (each for each in found if each.partner or each.results)  # its product may take long
         return {each.node_id: each for each in begun if view.live_among([each.node_id])}
@@ -293,7 +302,8 @@ class PairChecks:
 
     def _beside_workers(self, generation: int) -> None:
         """Check this host if the same replicas keep connecting without a step."""
-        epoch, own = self._agent.view.get(Epoch), self._own
+        epoch = self._agent.view.get(Epoch)
+        own = self._own
         if epoch is None or generation == self._failed_in:
             return
         state = tuple(member.life for member in epoch.members), self._workers.step
@@ -314,18 +324,26 @@ class PairChecks:
     def _clear(self, generation: int, fault: str = "") -> None:
         """Let the workers start. The next time that this node is a standby, it is checked at once."""
         self._drop_own()
-        self._cleared, self._is_trusted, self._due_ms = generation, True, 0
+        self._cleared = generation
+        self._is_trusted = True
+        self._due_ms = 0
         self._health.set_pair_fault(fault)
         self._context.poke()
 
     def _conclude(self, own: RingCheck) -> str | None:
-        self._own, self._is_trusted = None, not own.fault
+        self._own = None
+        self._is_trusted = not own.fault
         pairs = [
             {"partner": name, "backend": "nccl" if each.devices else "gloo"}
             | {"bytes_per_s": each.bytes_per_s, "error": each.error}
             for name, each in own.record.results.items()
         ]
-        verdict = "inconclusive" if own.fault is None else "failed" if own.fault else "passed"
+        if own.fault is None:
+            verdict = "inconclusive"
+        elif own.fault:
+            verdict = "failed"
+        else:
+            verdict = "passed"
         generation = self._agent.generation
         self._context.events.emit("host_checked", generation, verdict=verdict, reason=own.fault or "", pairs=pairs)
         self._context.poke()
@@ -338,10 +356,15 @@ class PairChecks:
 
     def _ask_for_partners(self) -> None:
         """Only deciders read such a request. Nodes with a slot come first, since their links are known to work."""
-        view, me, plan = self._agent.view, self._agent.me, self._agent.view.newest_plan()
+        view = self._agent.view
+        me = self._agent.me
+        plan = self._agent.view.newest_plan()
         self._count += 1
         token = f"{me.incarnation}.{self._count}"
-        active = {node.node_id for node in plan.active} if plan is not None else set()
+        if plan is not None:
+            active = {node.node_id for node in plan.active}
+        else:
+            active = set()
         others = (n for n in self._agent.cache.deciders() if n != me.node_id)
         usable = [n for n in others if view.unfit_reason(n) is None and view.quarantine_reason(n) is None]
         usable.sort(key=lambda n: (n not in active, zlib.crc32(f"{n} {token}".encode())))

@@ -34,7 +34,9 @@ class PauseInspector:
     @property
     def frames(self) -> tuple[str, ...]:
         """The main thread's stack in the newest inspection that the worker has answered."""
-        return () if self._sample is None else self._sample.main.frames
+        if self._sample is None:
+            return ()
+        return self._sample.main.frames
 
     def update(
         self,

@@ -38,7 +38,10 @@ class PauseNotices:
             return
         if not watched.watched or watched.overdue or watched.activity is Activity.DEBUGGER:
             return
-        has_logged = self._log_pause(watched) if watched.steps else self._log_start(watched)
+        if watched.steps:
+            has_logged = self._log_pause(watched)
+        else:
+            has_logged = self._log_start(watched)
         if has_logged:
             self._last_notice[rank] = (watched.pause, quiet_ms)
 

@@ -46,8 +46,11 @@ class SlowRanks:
     """Judges the ranks of one generation. The control thread offers their paces, and ``HangMonitor``'s judges them."""
 
     def __init__(self, context: AgentContext, worker_group: WorkerGroup, plan: Plan) -> None:
-        self._context, self._worker_group, self._generation = context, worker_group, plan.generation
-        straggler, ranks = context.policy.detection.straggler, len(plan.active) * context.local_world_size
+        self._context = context
+        self._worker_group = worker_group
+        self._generation = plan.generation
+        straggler = context.policy.detection.straggler
+        ranks = len(plan.active) * context.local_world_size
         self._judge = StragglerJudge(ranks=ranks, slowdown=straggler.slowdown, windows=straggler.windows)
         self._offered: tuple[dict[str, tuple[RankPace, ...]], Measured] | None = None
         self._in_place_of_slow: frozenset[str] | None = None
@@ -74,7 +77,8 @@ class SlowReplicas:
     """Judges the paces in the leases. Only the control thread may use it."""
 
     def __init__(self, context: AgentContext, worker_group: WorkerGroup) -> None:
-        self._context, self._worker_group = context, worker_group
+        self._context = context
+        self._worker_group = worker_group
         straggler = context.policy.detection.straggler
         self._judge = StragglerJudge(ranks=0, slowdown=straggler.slowdown, windows=straggler.windows)
         self._epoch: Epoch | None = None
@@ -98,24 +102,30 @@ class SlowReplicas:
             part = own.newest_plan()
             assert part is not None
             helps = slow.is_certain and slow.node_id not in in_place_of_slow(own.plans_after(0))
-            found = slow if slow.rank is None else slow.numbered(slow.rank - self._shift(part))
+            if slow.rank is None:
+                found = slow
+            else:
+                found = slow.numbered(slow.rank - self._shift(part))
             report_straggler(self._context, self._worker_group, found, at_ms, part.generation, helps=helps)
 
     def _follow(self, epoch: Epoch | None, parts: dict[int, Plan]) -> None:
-        generations, size = {n: part.generation for n, part in parts.items()}, self._context.local_world_size
+        generations = {n: part.generation for n, part in parts.items()}
+        size = self._context.local_world_size
         if (epoch, generations) == (self._epoch, self._generations):
             return
         same = (part for n, part in parts.items() if self._generations.get(n) == part.generation)
         kept = {(part.first_slot + n.slot) * size + i for part in same for n in part.active for i in range(size)}
         self._judge.regroup(size * sum(len(part.active) for part in parts.values()), kept=kept)
-        self._epoch, self._generations = epoch, generations
+        self._epoch = epoch
+        self._generations = generations
 
     def _shift(self, part: Plan) -> int:
         """Return what makes a rank of this group unique in the run. A program may count those of each from 0."""
         return part.first_slot * self._context.local_world_size - self._context.first_rank(part)
 
     def _paces(self, node_id: str, part: Plan) -> list[RankPace]:
-        shift, paces = self._shift(part), self._context.agent.cache.leases.seen(node_id).lease.paces
+        shift = self._shift(part)
+        paces = self._context.agent.cache.leases.seen(node_id).lease.paces
         return [replace(pace, rank=pace.rank + shift) if shift else pace for pace in paces]
 
 
@@ -147,7 +157,9 @@ def in_place_of_slow(plans: Sequence[Plan]) -> frozenset[str]:
         if plan.failure_class == "straggler" and plan.action == "replace" and before.generation == plan.from_generation:
             was = {n.slot: n.node_id for n in before.active}
             slots |= {n.slot for n in plan.active if was.get(n.slot) != n.node_id}
-    return frozenset(n.node_id for n in plans[-1].active if n.slot in slots) if plans else frozenset()
+    if plans:
+        return frozenset(n.node_id for n in plans[-1].active if n.slot in slots)
+    return frozenset()
 
 
 class RoundTrips:

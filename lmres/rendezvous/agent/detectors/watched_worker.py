@@ -45,7 +45,8 @@ class WatchedWorker:
         that of another replica. The set-up of a replica holds up no other, but may wait for one without a sign."""
         self.worker = worker
         self._history = history
-        self._restores, self._is_replica = restores, is_replica
+        self._restores = restores
+        self._is_replica = is_replica
         self._begin(at_ms)
 
     def _begin(self, at_ms: int) -> None:
@@ -78,7 +79,12 @@ class WatchedWorker:
         self.ended = self.ended or worker.exit_status() is not None or (attached is not None and attached.has_ended)
         self.excused = excused
         process = read_process(self._pid)
-        raw = "Z" if self.ended else process.state if process is not None else ""
+        if self.ended:
+            raw = "Z"
+        elif process is not None:
+            raw = process.state
+        else:
+            raw = ""
         if raw in _SURE_STATES or raw == self._raw_state:
             self.state = raw
         elif not self.state or self.state in _SURE_STATES:
@@ -145,7 +151,10 @@ class WatchedWorker:
             limit_ms = max(resume_ms, timeout_ms(setting_s, self._history))
         if self.watched and not self.is_stopped:
             # The usual places are known only after the first steps.
-            usual_places = self.worker.reported.usual_places if self.steps >= timeout.SETTLED_STEPS else None
+            if self.steps >= timeout.SETTLED_STEPS:
+                usual_places = self.worker.reported.usual_places
+            else:
+                usual_places = None
             self.pause.update(
                 self._pid,
                 self._reader(),
@@ -233,7 +242,8 @@ class WatchedWorker:
     @property
     def pace(self) -> RankPace | None:
         """Steps and times since the first step; None before it or without a usable page."""
-        first, now = self._first, self.view
+        first = self._first
+        now = self.view
         if first is None or now is None or not now.armed:
             return None
         if now.device_pace:  # events on the device have measured it
@@ -241,13 +251,16 @@ class WatchedWorker:
             count = len(WORK_PHASES)
             stream, host, held = (tuple(phases[at : at + count]) for at in range(0, len(phases), count))
             data = stream[WORK_PHASES.index("loader")]
-            steps, busy = now.device_pace[0] - 1, sum(stream) - data
+            steps = now.device_pace[0] - 1
+            busy = sum(stream) - data
             device = DevicePace(kernels_us=kernels, stream_us=stream, host_us=host, held_us=held)
         else:
-            waiting, data = now.collective_ns - first.collective_ns, now.loader_ns - first.loader_ns
+            waiting = now.collective_ns - first.collective_ns
+            data = now.loader_ns - first.loader_ns
             busy = now.event_ns - first.event_ns - waiting - data - (now.io_ns - first.io_ns)
             busy, data, waiting = (max(0, ns) // 1000 for ns in (busy, data, waiting))
-            steps, device = now.step - first.step, None
+            steps = now.step - first.step
+            device = None
         return RankPace(
             rank=self.worker.place.rank,
             steps=steps,
@@ -260,8 +273,14 @@ class WatchedWorker:
 
     def observation(self, at_ms: int, stack: tuple[str, ...]) -> WorkerObservation:
         """Return this worker's part of the node's report."""
-        place, view = self.worker.place, self.view
-        blind = self.problem if view is None or self.problem else "" if view.armed else NOT_ARMED
+        place = self.worker.place
+        view = self.view
+        if view is None or self.problem:
+            blind = self.problem
+        elif view.armed:
+            blind = ""
+        else:
+            blind = NOT_ARMED
         return WorkerObservation(
             rank=place.rank,
             local_rank=place.local_rank,

@@ -71,10 +71,16 @@ class Coverage:
         if not self._is_wanted:
             return
         fixed = self._context.policy.checkpoint.interval_steps
-        interval = fixed if isinstance(fixed, int) else PaceRules(is_of_replica=self._context.is_replica).first_interval
+        if isinstance(fixed, int):
+            interval = fixed
+        else:
+            interval = PaceRules(is_of_replica=self._context.is_replica).first_interval
         with self._lock:
-            self._plan, self._has_stepped, self.record = plan, False, None
-            self._captured, self._seen = {}, keeping
+            self._plan = plan
+            self._has_stepped = False
+            self.record = None
+            self._captured = {}
+            self._seen = keeping
             self._exposure = Exposure(restored_step=plan.recovery_step, interval_steps=interval, keeping=keeping)
 
     def worker_note(self, generation: int, rank: int, message: LinkMessage) -> None:
@@ -101,7 +107,8 @@ class Coverage:
 
     def vault_event(self, kind: str, fields: Mapping[str, Any]) -> None:
         with self._lock:
-            exposure, reason = self._exposure, str(fields.get("reason", ""))
+            exposure = self._exposure
+            reason = str(fields.get("reason", ""))
             if kind in ("gone", "back"):  # a vault outlives generations
                 self._no_vault = reason if kind == "gone" else ""
             if exposure is None:
@@ -117,7 +124,9 @@ class Coverage:
     def look(self, worker_group: WorkerGroup, keeping: VaultSummary | None, now_ms: int) -> None:
         """Apply the rule. Called after each round."""
         with self._lock:
-            plan, exposure, started_ms = self._plan, self._exposure, worker_group.started_ms
+            plan = self._plan
+            exposure = self._exposure
+            started_ms = worker_group.started_ms
             if plan is None or exposure is None or started_ms is None or worker_group.generation != plan.generation:
                 return
             if worker_group.stopping or worker_group.has_failure:
@@ -128,7 +137,8 @@ class Coverage:
                 self._report(exposure.end(NOT_ATTACHED.format(ranks(absent))))
             elif self._no_vault and keeping is None:
                 exposure.end(self._no_vault)
-            me, known = self._context.me.node_id, self._context.agent.view.by_node(Unprotected, plan.generation)
+            me = self._context.me.node_id
+            known = self._context.agent.view.by_node(Unprotected, plan.generation)
             is_explained = any(record.reason for node_id, record in known.items() if node_id != me)
             own = [worker.place.rank for worker in worker_group.current]
             step = worker_group.step if self._has_stepped else None
@@ -139,7 +149,10 @@ class Coverage:
             if plan.recovery_step < (safe := keeping.safe_step or 0) <= step:  # these workers have made that step
                 self._seen, view = keeping, self._context.agent.view
                 epoch = view.get(Epoch) if self._context.is_replica else None
-                standbys = None if self._context.agent.settings.config.is_large else len(candidates(view))
+                if self._context.agent.settings.config.is_large:
+                    standbys = None
+                else:
+                    standbys = len(candidates(view))
                 self._line.safe(safe, keeping, standbys=standbys, replicas=len(epoch.slots) if epoch else 1)
 
     def _absent(self, worker_group: WorkerGroup, age_ms: int, *, is_watched: bool) -> list[int]:
@@ -182,8 +195,12 @@ def warn_if_off(policy: Policy | None) -> None:
     if policy is None:
         remedy = "add policy=FILE to --rdzv-conf; the line 'schema_version: 1' is a complete policy"
     else:
-        remedy = "set workers.resume: auto" if policy.checkpoint.enabled else "set checkpoint.enabled: true"
-        after = "if all replicas fail, the program starts from its own checkpoint" if policy.mode == "quorum" else after
+        if policy.checkpoint.enabled:
+            remedy = "set workers.resume: auto"
+        else:
+            remedy = "set checkpoint.enabled: true"
+        if policy.mode == "quorum":
+            after = "if all replicas fail, the program starts from its own checkpoint"
     log.warning("no training state is kept: %s. To keep it, %s", after, remedy)
 
 
@@ -203,17 +220,26 @@ class ProtectionLine:
         """Note a safe step. ``standbys``: None if not known. ``replicas``: those that train, 1 in ``mode: restart``."""
         now = keeping.copies, bool(standbys)
         if self._told is not None and self._told[0] == now[0] and self._told[1] <= now[1]:
-            self._told, self._changed_at = now, None
+            self._told = now
+            self._changed_at = None
             return
         self._changed_at = step if self._changed_at is None else self._changed_at
         if self._told is not None and step == self._changed_at:
             return
-        self._told, self._changed_at = now, None
-        is_alone, is_short = keeping.copies < 2 and replicas < 2, keeping.copies < keeping.copies_wanted
+        self._told = now
+        self._changed_at = None
+        is_alone = keeping.copies < 2 and replicas < 2
+        is_short = keeping.copies < keeping.copies_wanted
         but = ""
         if is_alone or is_short:
-            copies = "one copy only" if is_alone else f"{keeping.copies} of {keeping.copies_wanted} copies"
-            remedy = "add a node" if self._policy.checkpoint.replicas > 1 else "set checkpoint.replicas: 2"
+            if is_alone:
+                copies = "one copy only"
+            else:
+                copies = f"{keeping.copies} of {keeping.copies_wanted} copies"
+            if self._policy.checkpoint.replicas > 1:
+                remedy = "add a node"
+            else:
+                remedy = "set checkpoint.replicas: 2"
             but = f", but with {copies} ({(plain_text(keeping.problem) or 'see lmres status') if is_short else remedy})"
         nodes = "this node" if keeping.copies < 2 else f"{keeping.copies} nodes"
         parts = [
@@ -229,7 +255,8 @@ class ProtectionLine:
         durable = self._policy.checkpoint.durable
         if durable.directory is None:
             return "no files (set checkpoint.durable.directory)"
-        steps, time_s = durable.interval_steps, durable.interval_s
+        steps = durable.interval_steps
+        time_s = durable.interval_s
         every = " or ".join(text for text in (steps and counted(steps, "step"), time_s and f"{time_s:.10g} s") if text)
         return f"files go to {durable.directory} {f'every {every}' if every else 'when the job ends'}"
 
@@ -262,7 +289,9 @@ class UnsoughtReporter:
         if not isinstance(message, CannotSeek) or generation < self._generation:
             return
         if generation > self._generation:
-            self._generation, self._reasons, self.record = generation, {}, None
+            self._generation = generation
+            self._reasons = {}
+            self.record = None
         self._reasons[rank] = plain_text(message.reason[:MAX_REASON])
         reason = next(filter(None, self._reasons.values()), "")
         warning = reason and f"{_ENDS if Checkpointing.of(self._context.policy).exact else _CONTINUES}: {reason}"

@@ -65,12 +65,17 @@ class Recoveries:
     def follow(self, plan: Plan) -> None:
         """End the last attempt, and begin that of this plan."""
         self.settle()
-        view, now, cause = self._context.agent.own, now_ms(), plan.cause
+        view = self._context.agent.own
+        now = now_ms()
+        cause = plan.cause
         plans = [*(p for p in view.plans_after(0) if p.generation < plan.generation), plan]
         earlier = [r for r in (*(r for _, r in view.under(Recovered)), *self.records) if r.generation < plan.generation]
         newest = max((r.generation for r in earlier), default=0)
         last = lowest(r for r in earlier if r.generation == newest)
-        blamed = cause.node_id if cause is not None and plan.verdict == "attributed" else ""
+        if cause is not None and plan.verdict == "attributed":
+            blamed = cause.node_id
+        else:
+            blamed = ""
         kind = cause.failure_class if cause is not None else plan.failure_class
         # A fault that was only reported does not begin the recovery from a later one.
         unrelated = {each for each in CLASSES if traits_of(each).workers == "running"} - {kind}
@@ -82,7 +87,9 @@ class Recoveries:
         with self._lock:
             self._attempt = Attempt(plans, is_replica=self._context.is_replica)
             self._before = last.level if last is not None and last.level in LEVELS else "exact"
-            self._reported, self._is_blind, self._is_in_loop = "exact", False, False
+            self._reported = "exact"
+            self._is_blind = False
+            self._is_in_loop = False
             self.participation = None
             self._marks = Marks(
                 generation=plan.generation,
@@ -100,7 +107,8 @@ class Recoveries:
     def settle(self) -> None:
         """End the attempt, because a new plan or the end of the run has come."""
         with self._lock:
-            attempt, marks = self._attempt, self._marks
+            attempt = self._attempt
+            marks = self._marks
             if attempt is None or marks is None or marks.started_ms is None:
                 return
             if marks.first_step_ms is not None:
@@ -117,7 +125,8 @@ class Recoveries:
 
     def worker_note(self, generation: int, rank: int, message: messages.LinkMessage) -> None:
         with self._lock:
-            attempt, marks = self._attempt, self._marks
+            attempt = self._attempt
+            marks = self._marks
             if attempt is None or attempt.plan.generation != generation:
                 return
             match message:
@@ -150,7 +159,9 @@ class Recoveries:
     def look(self, worker_group: WorkerGroup) -> None:
         """Note the times of the attempt, and report it when the new workers have completed their first step."""
         with self._lock:
-            attempt, marks, started_ms = self._attempt, self._marks, worker_group.started_ms
+            attempt = self._attempt
+            marks = self._marks
+            started_ms = worker_group.started_ms
             if attempt is None or marks is None:
                 return
             if worker_group.generation < marks.generation and worker_group.stopped_ms is not None:
@@ -172,7 +183,8 @@ class Recoveries:
 
     def _report_level(self, attempt: Attempt) -> None:
         """Report once that the level is lower than ``exact``."""
-        now, plan = attempt.continuation, attempt.plan
+        now = attempt.continuation
+        plan = attempt.plan
         if not now.level or depth(now.level) <= depth(self._reported):
             return
         before = self._before if depth(self._before) < depth(now.level) else "exact"
@@ -180,16 +192,27 @@ class Recoveries:
         fields = {"from": before, "to": now.level, "reason": now.reason, "steps_lost": now.steps_lost, "step": now.step}
         self._context.events.emit("resume_degraded", plan.generation, **fields)
         where = LEVELS[now.level].continues_from.format(now.step)
-        remedy = f". {REMEDY}" if plan.fallback.failures and now.level not in RESTORED else ""
-        steps = "its steps" if now.steps_lost is None else counted(now.steps_lost, "step")
+        if plan.fallback.failures and now.level not in RESTORED:
+            remedy = f". {REMEDY}"
+        else:
+            remedy = ""
+        if now.steps_lost is None:
+            steps = "its steps"
+        else:
+            steps = counted(now.steps_lost, "step")
         log.warning("the program continues from %s and repeats %s: %s%s", where, steps, now.reason, remedy)
 
     def _complete(self, attempt: Attempt, marks: Marks) -> None:
         self._marks = None
         self._report_level(attempt)
-        now, phases, generation = attempt.continuation, marks.phases(), marks.generation
+        now = attempt.continuation
+        phases = marks.phases()
+        generation = marks.generation
         is_start = attempt.plan.from_generation == 0
-        healed = {"healed_from": self.participation.sender} if self.participation is not None else {}
+        if self.participation is not None:
+            healed = {"healed_from": self.participation.sender}
+        else:
+            healed = {}
         parts = combined(marks.start_parts.values())
         if now.level or not is_start:  # a new job that continues from files has tried the resume, too
             record = Recovered(
@@ -207,8 +230,14 @@ class Recoveries:
             log.info("generation %d: the workers reported no optimizer step in %d s", generation, FIRST_STEP_MS // 1000)
         elif phases["total_s"] is not None:
             done = LEVELS[now.level].done if now.level else "restarted in"
-            what = "this replica trains again after" if self._context.is_replica else done
-            how = f": from step {now.step}, level {now.level}, steps lost: {now.steps_lost}" if now.level else ""
+            if self._context.is_replica:
+                what = "this replica trains again after"
+            else:
+                what = done
+            if now.level:
+                how = f": from step {now.step}, level {now.level}, steps lost: {now.steps_lost}"
+            else:
+                how = ""
             attempts = f", after {marks.attempts} attempts" if marks.attempts > 1 else ""
             total_s = marks.earlier_s + phases["total_s"]
             log.info("%s %.2f s%s (generation %d%s)", what, total_s, how, generation, attempts)

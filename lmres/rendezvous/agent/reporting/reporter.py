@@ -62,13 +62,16 @@ class AgentReporter:
         self._unsought = UnsoughtReporter(context)
         self._skipped = SkippedFiles()
         self._followed = 0
-        self._shown = self._told_wait = ""
-        self._began_ms, self._wait_ms = now_ms(), LONG_WAIT_MS
+        self._shown = ""
+        self._told_wait = ""
+        self._began_ms = now_ms()
+        self._wait_ms = LONG_WAIT_MS
         self._has_seen_plan = False
         self._faults: dict[tuple[int | None, str], tuple[int, str]] = {}
         """By replica and class, the generation and the words of the last fault in the log."""
         self._standing = ""
-        self._started_reported = self._warm_reported = 0
+        self._started_reported = 0
+        self._warm_reported = 0
         self._said: set[object] = set()
 
     @property
@@ -123,7 +126,10 @@ class AgentReporter:
         found: list[tuple[Stored, Declined | RollbackDeclined]] = [*view.under(Declined), *view.under(RollbackDeclined)]
         for stored, record in found:
             if self.is_new(record) and stored.revision > view.revision_of(Member, self._agent.me.node_id):
-                event = "rehearsal_declined" if isinstance(record, Declined) else "rollback_declined"
+                if isinstance(record, Declined):
+                    event = "rehearsal_declined"
+                else:
+                    event = "rollback_declined"
                 log.warning("no %s, training continues: %s", event.removesuffix("_declined"), plain_text(record.reason))
                 self._events.emit(event, view.generation, reason=record.reason)
 
@@ -144,7 +150,8 @@ class AgentReporter:
 
     def _log_fault(self, generation: int, fields: Mapping[str, Any], *, is_report: bool) -> None:
         """Log the first fault of its class, but no echo of another one. The plan names the cause in any case."""
-        replica, kind = fields.get("replica"), fields["failure_class"]
+        replica = fields.get("replica")
+        kind = fields["failure_class"]
         is_primary = all(each.get("weight", "primary") == "primary" for each in fields["evidence"])
         is_first = generation > self._faults.get((replica, kind), (-1, ""))[0]
         is_news = (is_primary and is_first) or traits_of(kind).workers == "running"  # no plan may follow those
@@ -153,13 +160,17 @@ class AgentReporter:
         if is_news:
             self._faults[replica, kind] = generation, fields["detail"]
         # A replica runs by a plan of its own, which may be older than the last one in the log.
-        where = f"generation {generation}" if replica is None else f"replica {replica}"
+        if replica is None:
+            where = f"generation {generation}"
+        else:
+            where = f"replica {replica}"
         what = "observed" if is_report else "fault"
         log.log(logging.WARNING if is_news else logging.DEBUG, "%s in %s (%s): %s", what, where, kind, fields["detail"])
 
     def _log_plan(self, generation: int, fields: Mapping[str, Any]) -> None:
         """Log what a plan does, and its cause unless that is in the log."""
-        view, reason = self._agent.view, fields["reason"]
+        view = self._agent.view
+        reason = fields["reason"]
         plan = view.get(Plan, generation)
         cause = plan.cause if plan is not None else None
         if cause is not None and (fields["from_generation"], cause.headline()) in self._faults.values():
@@ -175,7 +186,8 @@ class AgentReporter:
         if standing != self._standing:
             self._standing = standing
             if standing in ("quarantined", "standby"):
-                view, me = self._agent.view, self._agent.me
+                view = self._agent.view
+                me = self._agent.me
                 held = view.quarantine_reason(me.node_id)
                 self._events.emit("agent_parked", view.generation, address=me.address, reason=held or standing)
                 if held is None:
@@ -188,7 +200,8 @@ class AgentReporter:
         waited_ms = now_ms() - self._began_ms
         is_long = standing == "joining" and waited_ms > self._wait_ms and shown != self._told_wait and not outcome.alert
         if is_long:
-            self._told_wait, self._wait_ms = shown, 2 * waited_ms
+            self._told_wait = shown
+            self._wait_ms = 2 * waited_ms
         if (is_long or shown != self._shown) and outcome.standing != "ended":
             self._shown = shown
             log.log(logging.WARNING if outcome.alert else logging.INFO if is_long else logging.DEBUG, "%s", shown)
@@ -196,7 +209,8 @@ class AgentReporter:
     def _report_started(self, plan: Plan, slot: int, worker_group: WorkerGroup) -> None:
         if worker_group.started_ms is None or not self._started_reported < plan.generation == worker_group.generation:
             return
-        self._started_reported, size = plan.generation, self._context.local_world_size
+        self._started_reported = plan.generation
+        size = self._context.local_world_size
         workers = sorted(worker_group.current, key=lambda worker: worker.place.local_rank)
         self._events.emit(
             "generation_started",
@@ -211,7 +225,8 @@ class AgentReporter:
     def _report_end(self, end: End) -> None:
         self.recoveries.settle()
         outcome = "succeeded" if end.exit_code == 0 else "failed"
-        view, stopped = self._agent.view, was_stopped(self._agent.view, end.exit_code)
+        view = self._agent.view
+        stopped = was_stopped(self._agent.view, end.exit_code)
         self._events.emit("run_finished", view.generation, outcome=outcome, reason=end.reason, stopped=stopped)
         has_news = self._context.is_replica or self._context.policy.checkpoint.durable.directory is not None
         if end.exit_code == 0 and has_news:  # which replicas were missing, and which step is in files
@@ -219,7 +234,9 @@ class AgentReporter:
 
     def worker_note(self, worker: WorkerProcess, message: messages.LinkMessage) -> None:
         """Report what a worker has sent. Runs in the thread of the monitor."""
-        generation, rank, emit = worker.place.generation, worker.place.rank, self._events.emit
+        generation = worker.place.generation
+        rank = worker.place.rank
+        emit = self._events.emit
         for part in (self.recoveries, self._coverage, self._unsought):
             part.worker_note(generation, rank, message)
         is_current = generation == self._agent.generation  # older workers lose their vault when they are stopped
@@ -237,7 +254,10 @@ class AgentReporter:
             case messages.ProtectionStatus(adapter=adapter, reason=reason) if is_current:
                 emit("protection_off", generation, adapter=adapter, parts=[*message.parts], reason=reason, rank=rank)
                 # What a check cannot cover is a property of the program, which 'lmres status' shows.
-                level = logging.WARNING if reason.startswith(_FAILED_CHECKS) else logging.DEBUG
+                if reason.startswith(_FAILED_CHECKS):
+                    level = logging.WARNING
+                else:
+                    level = logging.DEBUG
                 log.log(level, "rank %s is not checked for silent corruption: %s", rank, reason, extra=extra)
             case messages.ProtectionLost(adapter=adapter, reason=reason) if is_current:
                 emit("protection_off", generation, adapter=adapter, parts=["checkpoint"], reason=reason, rank=rank)
@@ -258,7 +278,8 @@ class AgentReporter:
 
     def vault_event(self, kind: str, fields: Mapping[str, Any]) -> None:
         """Report an event of the vault. Runs in the thread of the vault."""
-        generation, emit = self._agent.generation, self._events.emit
+        generation = self._agent.generation
+        emit = self._events.emit
         self._coverage.vault_event(kind, fields)
         self._skipped.vault_event(kind, fields)
         if kind in ("problem", "gone", "refused"):
@@ -291,7 +312,10 @@ class AgentReporter:
 
     def _covered_note(self, fields: Mapping[str, Any], generation: int) -> None:
         """Report which ranks have a replica to compare their state, or their replays, with."""
-        what = "the state is" if fields["check"] == "state" else "replayed parts of the model are"
+        if fields["check"] == "state":
+            what = "the state is"
+        else:
+            what = "replayed parts of the model are"
         compared, alone = ([self._first_rank + rank for rank in fields[name]] for name in ("ranks", "alone"))
         if compared:
             reason = f"{what} compared between {ranks(compared)}"
@@ -338,7 +362,8 @@ class SkippedFiles:
             self._tell([])
 
     def _tell(self, listed: list[Damage]) -> None:
-        found, self._read = [*self._read, *listed], []
+        found = [*self._read, *listed]
+        self._read = []
         for line in skipped((damage for damage in found if damage not in self._told), self._restored):
             log.warning("%s", plain_text(line))
         self._told.update(damage for damage in found if damage.kind != "missing" or damage.step > self._restored)

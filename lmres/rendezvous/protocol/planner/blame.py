@@ -58,7 +58,9 @@ def device_source(cause: Cause | None) -> ErrorSource | None:
     if cause is None or cause.exception is None:
         return None
     is_memory = cause.exception.type_name.startswith("torch.") and cause.failure_class == "out_of_memory"
-    return "memory" if is_memory else source_of(cause.exception.message)
+    if is_memory:
+        return "memory"
+    return source_of(cause.exception.message)
 
 
 def witnesses(view: View, newest: Plan, done: frozenset[str]) -> list[FaultWitness]:
@@ -78,10 +80,15 @@ def gone_witness(view: View, node: ActiveNode) -> FaultWitness | None:
         return None
     gone = view.gone(node.node_id)
     if gone is not None and gone.incarnation == node.incarnation:
-        revision, cause = view.revision_of(Gone, node.node_id), view.gone_cause(gone)
+        revision = view.revision_of(Gone, node.node_id)
+        cause = view.gone_cause(gone)
     else:
-        revision, known = view.revision_of(Member, node.node_id), view.member(node.node_id) is not None
-        detail = "its agent was restarted" if known else "no heartbeat, and its registration can not be read"
+        revision = view.revision_of(Member, node.node_id)
+        known = view.member(node.node_id) is not None
+        if known:
+            detail = "its agent was restarted"
+        else:
+            detail = "no heartbeat, and its registration can not be read"
         cause = view.cause(node, "node_lost", detail)
     return FaultWitness(weight="primary", revision=revision, cause=cause, slot=node.slot)
 
@@ -103,7 +110,8 @@ def first_cause(found: list[FaultWitness]) -> FaultWitness | None:
     best = min(found, key=lambda w: (WEIGHT_ORDER[w.weight], w.revision))
     if not best.boot_id:
         return best
-    neighbours, by_clock = [w for w in found if w.boot_id == best.boot_id], attrgetter("at_ms", "revision")
+    neighbours = [w for w in found if w.boot_id == best.boot_id]
+    by_clock = attrgetter("at_ms", "revision")
     first = min((w for w in neighbours if w.weight == best.weight), key=by_clock)
     if first.cause.exit_status == -signal.SIGKILL:
         exited = [w for w in neighbours if (w.cause.exit_status or 0) > 0 and w.weight == "ambiguous"]
@@ -132,10 +140,14 @@ def next_streak(newest: Plan, first: FaultWitness | None, clear: bool, generatio
     the same if the run has made progress, that is if the next generation restores a later step than this one did. But
     a newer state on the way to the same failing step is no progress.
     """
-    signature = _signature(first, clear, restored=resume_step > 0) if first is not None else ""
+    if first is not None:
+        signature = _signature(first, clear, restored=resume_step > 0)
+    else:
+        signature = ""
     if first is None or not signature:
         return Streak()
-    step, before = first.cause.step, newest.streak
+    step = first.cause.step
+    before = newest.streak
     if signature.startswith(_ON_DEVICE) and _is_again(signature, step, newest):
         signature = before.signature  # the step may differ a little
     new_steps = (step or 0) - newest.recovery_step
@@ -232,7 +244,8 @@ def _is_striking(cause: Cause, newest: Plan, streak: Streak) -> bool:
         return False
     if newest.group is not None and cause.exit_status == ExitCode.INFRASTRUCTURE_LOST:
         return False  # the worker must start again because of another replica
-    source, before = device_source(cause), newest.cause
+    source = device_source(cause)
+    before = newest.cause
     if source == "unclear" and before is not None and device_source(before) == "unclear":
         return before.node_id == cause.node_id or all(node.node_id != before.node_id for node in newest.active)
     return source != "memory" and traits_of(cause.failure_class).fault_of == "unclear"

@@ -49,8 +49,12 @@ class Charge:
 def why_not_compared(policy: Policy) -> str:
     """Return why a run with this policy cannot compare its replicas, or an empty string."""
     if policy.mode == "quorum":
-        return "the program has its state to itself (quorum.world: dynamic)" if policy.quorum.world == "dynamic" else ""
-    return "" if Checkpointing.of(policy).enabled else "no states are captured (see checkpoint, workers.resume)"
+        if policy.quorum.world == "dynamic":
+            return "the program has its state to itself (quorum.world: dynamic)"
+        return ""
+    if Checkpointing.of(policy).enabled:
+        return ""
+    return "no states are captured (see checkpoint, workers.resume)"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -76,7 +80,9 @@ def charges(
     ``plan``: of the generation that the event is about. ``replace``: the policy replaces nodes, and not only reports.
     """
     found = msgspec.convert(event, VaultDifference)
-    check, step, trusted = found.check, found.step, found.trusted
+    check = found.check
+    step = found.step
+    trusted = found.trusted
     what = _what(check, found.what, found.ranks)
     right = tuple(sorted(rank for group in found.groups for rank in group if rank not in found.ranks))
     reaction: Literal["recover", "replace", "report"] = "report"
@@ -111,7 +117,10 @@ def charges(
         cause = accuse(replaced.slot * local_world_size, before, detail)
         return (Charge(cause=cause, reaction=reaction, attributed=True),)
     is_spoilt = check == "state" and found.ranks and right  # values that are not finite need no majority
-    opinion = Opinion(wrong=found.ranks, right=right) if is_spoilt else judge(found.groups)
+    if is_spoilt:
+        opinion = Opinion(wrong=found.ranks, right=right)
+    else:
+        opinion = judge(found.groups)
     if check == "replay" and not opinion.attributed and replaced is not None:
         new = [side for side in found.groups if any(rank // local_world_size == replaced.slot for rank in side)]
         stayed = [side for side in found.groups if side not in new]
@@ -119,7 +128,8 @@ def charges(
             opinion = Opinion(wrong=stayed[0], right=new[0])
     doubt = _DOUBT if check == "replay" and trusted is None else ""
     if not opinion.attributed:
-        two, nodes = check == "replay" and replace, {n.slot: n.node_id for n in plan.active}
+        two = check == "replay" and replace
+        nodes = {n.slot: n.node_id for n in plan.active}
         differing = (rank for group in found.groups for rank in group if two and rank // local_world_size in nodes)
         suspects = tuple(Suspect(node_id=nodes[rank // local_world_size], rank=rank) for rank in differing)
         cause = _cause(me, _undecided(found.groups, what, step) + doubt, step, suspects)
@@ -161,7 +171,9 @@ def _replaced(plan: Plan, before: Plan | None) -> ActiveNode | None:
 
 def _what(check: str, part: str, not_finite: Sequence[int] = ()) -> str:
     if check in ("state", "again"):
-        return "parameters that are not finite" if not_finite else "parameters or optimizer state"
+        if not_finite:
+            return "parameters that are not finite"
+        return "parameters or optimizer state"
     return f"the output of {part.partition('|')[0]} for the same inputs"
 
 

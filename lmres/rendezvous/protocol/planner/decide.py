@@ -64,7 +64,8 @@ def decide(
 
     ``watched``: agents can report what their workers are doing.
     """
-    config, newest = view.config, view.newest_plan()
+    config = view.config
+    newest = view.newest_plan()
     if config is None:
         return Wait(reason="the run has no configuration yet")
     if view.finished is not None:
@@ -88,7 +89,9 @@ def decide(
     if all(n.node_id in done and done[n.node_id].incarnation == n.incarnation for n in newest.active):
         reason = f"{counted(len(newest.active), 'node')} of generation {newest.generation} ended with exit code 0"
         files = final_files(rules, newest)
-        return files if isinstance(files, Wait) else succeeded(newest, reason, files)
+        if isinstance(files, Wait):
+            return files
+        return succeeded(newest, reason, files)
     return signals.deliver(rules, newest) or recover(rules, newest, frozenset(done))
 
 
@@ -124,7 +127,10 @@ class RecoveryRules(Facts):
 
     def fill(self, newest: Plan, case: Case) -> Decision:
         """Decide what happens to the vacant slots, and wait for what the plan needs."""
-        view, silent, made, pause = self.view, self.observed.silent, self.made(newest, case.first), False
+        view = self.view
+        silent = self.observed.silent
+        made = self.made(newest, case.first)
+        pause = False
         slots = vacancies.assign(view, newest, () if case.undone else case.vacancies, silent)
         slots = replace(slots, undone=case.undone)
         remaining = len(newest.active) - len(slots.empty)
@@ -139,7 +145,9 @@ class RecoveryRules(Facts):
             return no_standby(newest, self, case, slots.empty, made)
         used = {n.node_id for n in newest.active} | {m.node_id for m in slots.chosen.values()}
         waits = self.wait_for_holdings(silent - used)
-        return replace(waits, pause=pause) if waits else restart(self, newest, case, slots, made, pause=pause)
+        if waits:
+            return replace(waits, pause=pause)
+        return restart(self, newest, case, slots, made, pause=pause)
 
 
 def final_files(rules: RecoveryRules, newest: Plan) -> Wait | Plan | None:
@@ -228,7 +236,8 @@ def first_nodes(rules: RecoveryRules) -> Wait | tuple[list[Member], str]:
 
 def first_plan(rules: RecoveryRules, active: tuple[ActiveNode, ...], standby: tuple[str, ...], reason: str) -> Decision:
     """Start these nodes, from the files of an earlier job if there are any."""
-    state, fallback = rules.resume(None, active), Fallback()
+    state = rules.resume(None, active)
+    fallback = Fallback()
     if state is not None and rules.checkpointing.directory is not None:
         if unreadable := rules.known.stock.unreadable:
             node_id = min(unreadable)
@@ -279,11 +288,16 @@ def wait_to_leave(rules: RecoveryRules, newest: Plan, shutdown: preemption.Shutd
 
 def last_plan(rules: RecoveryRules, newest: Plan, shutdown: preemption.Shutdown, *, pause: bool) -> Decision:
     """Stop the workers for good, and order the newest state to be written. ``pause``: they are paused until then."""
-    observed, kept, made = rules.observed, rules.checkpointing, rules.made(newest, None)
+    observed = rules.observed
+    kept = rules.checkpointing
+    made = rules.made(newest, None)
     plan = planning.stop_plan(newest, observed.generation_ms, shutdown.reason, shutdown.exit_code)
     if not shutdown.keeps_state(kept):
         return Commit(plan=named(replace(plan, reason=plan.reason + preemption.loss_notice(made))), settle="now")
-    waits = rules.wait_for_holdings(observed.silent) if observed.leaving != "over" else None
+    if observed.leaving != "over":
+        waits = rules.wait_for_holdings(observed.silent)
+    else:
+        waits = None
     state = None if waits else rules.resume(newest, newest.active)
     if state is not None and state.is_doubted and observed.leaving != "over":  # the next job would continue from it
         waits = rules.wait_for_files(newest, state)
@@ -318,48 +332,67 @@ def _keeping(
 
 def _unless_kept(newest: tuple[int, int] | None, kept: Resume | None) -> tuple[int, int] | None:
     """Return the state to set aside: the newest one, unless the run continues from it."""
-    return None if kept is not None and newest == (kept.step, kept.from_origin) else newest
+    if kept is not None and newest == (kept.step, kept.from_origin):
+        return None
+    return newest
 
 
 def _with_files(rules: RecoveryRules, newest: Plan, plan: Plan, state: Resume, made: int) -> Plan:
     """Return the stop plan with the order to write this state to files, from which the next run continues."""
-    directory, size = rules.checkpointing.directory, rules.config.local_world_size
+    directory = rules.checkpointing.directory
+    size = rules.config.local_world_size
     assert directory is not None
     old = group_shape(state.topology)
     ranks = old.world_size if old is not None else len(newest.active) * size
     homes = {rank: newest.active[rank // size % len(newest.active)].node_id for rank in range(ranks)}
-    held, silent = rules.known.held, sorted(set(unreported(rules.view)).intersection(homes.values()))
+    held = rules.known.held
+    silent = sorted(set(unreported(rules.view)).intersection(homes.values()))
     return preemption.with_files(plan, state, held, homes=homes, silent=silent, directory=directory, made=made)
 
 
 def _run_on(rules: RecoveryRules, newest: Plan) -> Decision:
     """Decide for a generation in which nothing is wrong."""
-    view, seen, policy, kept = rules.view, rules.observed, rules.policy, rules.checkpointing
+    view = rules.view
+    seen = rules.observed
+    policy = rules.policy
+    kept = rules.checkpointing
     at_step = restarts.appointment(view, newest, policy.rehearse_at_step)
     if (request := restarts.due_rehearsal(view, newest, at_step, seen.step)) is not None:
         return restarts.rehearse(rules, newest, request)
-    is_small, is_formed = growth.lacking(view, newest) > 0, view.formed(newest.generation) is not None
+    is_small = growth.lacking(view, newest) > 0
+    is_formed = view.formed(newest.generation) is not None
     if is_small and (attempt := growth.requested(view, newest)) is not None:
         return growth.grow(rules, newest, attempt)
     may_grow = is_small and vacancies.candidates(view) and not growth.obstacle(view, newest, policy, kept)
     has_stepped = is_formed and seen.step > newest.recovery_step
-    attempt = growth.due(view, newest, policy, seen.standby_ms, seen.silent) if may_grow and has_stepped else None
+    if may_grow and has_stepped:
+        attempt = growth.due(view, newest, policy, seen.standby_ms, seen.silent)
+    else:
+        attempt = None
     is_open = not is_formed or at_step is not None or restarts.requested(view, Rehearsal) is not None
     is_steady = not (is_open or may_grow or view.problems or preemption.told_to_leave(view, newest))
-    reason, pause_at = f"generation {newest.generation} is running", at_step if kept.enabled else None
-    beyond = pausing.REHEARSED_STEPS if pause_at is not None and newest.group is None else 0
+    reason = f"generation {newest.generation} is running"
+    pause_at = at_step if kept.enabled else None
+    if pause_at is not None and newest.group is None:
+        beyond = pausing.REHEARSED_STEPS
+    else:
+        beyond = 0
     return Wait(reason=reason, pause_at=pause_at, beyond=beyond, record=attempt, is_steady=is_steady)
 
 
 def recover(rules: RecoveryRules, newest: Plan, done: frozenset[str]) -> Decision:
     """Find out what has failed, if anything, and wait for the reports that a plan needs. ``done``: nodes that ended."""
-    view, observed = rules.view, rules.observed
+    view = rules.view
+    observed = rules.observed
     newest = numbers.with_outcome_of_repeat(view, newest)
     found = blame.witnesses(view, newest, done) + blame.late_witnesses(view, newest, observed.late)
     vacant = vacancies.missing(view, newest, found)
     needed = [v for v in vacant if v.node.node_id not in done]
     has_alarm = rules.watched and hang_reports.alarmed(view, newest) is not None
-    request = restarts.requested(view, Rollback) if view.formed(newest.generation) is not None else None
+    if view.formed(newest.generation) is not None:
+        request = restarts.requested(view, Rollback)
+    else:
+        request = None
     if request is not None and not found and not has_alarm and not any(v.hard for v in needed):
         return restarts.roll_back(rules, newest, request)
     if not found and not needed and not has_alarm:
@@ -390,13 +423,17 @@ def recover(rules: RecoveryRules, newest: Plan, done: frozenset[str]) -> Decisio
     case = planning.calm_case(newest, observed.generation_ms, state, vacant)
     case = replace(case, first=first, final=final, clear=blame.is_clear(first, found))
     trouble = first and first.cause.trouble
-    return _judge_numbers(rules, newest, case, trouble) if trouble else _judge(rules, newest, case)
+    if trouble:
+        return _judge_numbers(rules, newest, case, trouble)
+    return _judge(rules, newest, case)
 
 
 def _judge_numbers(rules: RecoveryRules, newest: Plan, case: Case, trouble: Trouble) -> Decision:
     """Go back for bad numbers, or end the run (``numbers.py``)."""
     found = numbers.answer(newest, trouble, rules.policy, case.state.step if case.state is not None else 0)
-    newest, first, policy = found.before, case.first, rules.policy
+    newest = found.before
+    first = case.first
+    policy = rules.policy
     if found.is_again:
         newest = numbers.without_blame(newest)
     if found.ends:
@@ -412,11 +449,17 @@ def _judge_numbers(rules: RecoveryRules, newest: Plan, case: Case, trouble: Trou
 
 def _judge(rules: RecoveryRules, newest: Plan, case: Case) -> Decision:
     """Count the failure against the program, a node or the network. End the run if it has come too often."""
-    view, policy, lasted_ms = rules.view, rules.policy, rules.observed.generation_ms
-    first, cause, state, vacant = case.first, case.cause, case.state, case.vacancies
+    view = rules.view
+    policy = rules.policy
+    lasted_ms = rules.observed.generation_ms
+    first = case.first
+    cause = case.cause
+    state = case.state
+    vacant = case.vacancies
     step = state.step if state is not None else 0
     streak = blame.next_streak(newest, first, case.clear, lasted_ms, step)
-    newest = vacancies.without_cleared(newest) if cause and blame.follows_the_step(cause, newest, streak) else newest
+    if cause and blame.follows_the_step(cause, newest, streak):
+        newest = vacancies.without_cleared(newest)
     undone = growth.undone(rules, newest, case)
     is_network = network.is_at_fault(view, newest, first, streak)
     outage = network.next_outage(newest, step, cause, lasted_ms, is_network=is_network)
@@ -433,7 +476,8 @@ def _judge(rules: RecoveryRules, newest: Plan, case: Case) -> Decision:
     elif state is None:
         choice = fallback.FallbackChoice(fallback=Fallback(), streak=streak)
     else:
-        limit, exact = policy.no_progress_limit, rules.checkpointing.exact
+        limit = policy.no_progress_limit
+        exact = rules.checkpointing.exact
         choice = fallback.next_fallback(newest, cause, streak, (step, state.from_origin), limit=limit, exact=exact)
     pause_ms = network.pause_ms(outage) if is_network and outage is not None else 0
     outage = outage and replace(outage, pause_ms=pause_ms)
@@ -448,7 +492,10 @@ def _judge(rules: RecoveryRules, newest: Plan, case: Case) -> Decision:
         return undecided or Commit(plan=_keeping(rules, newest, plan, state, made), settle="brief")
     lost = frozenset(v.node.node_id for v in vacant if v.hard)
     is_leak = cause is not None and cause.has_leaked and step > newest.recovery_step
-    charged = blame.charged_node(first, newest, lost) if choice.is_counted and not is_leak else None
+    if choice.is_counted and not is_leak:
+        charged = blame.charged_node(first, newest, lost)
+    else:
+        charged = None
     strikes = blame.next_strikes(newest, first, charged if case.clear else None, streak, case.run_ms, policy)
     vacant = vacancies.merged([*vacant, *vacancies.struck(view, newest, charged, strikes, policy)])
     checks_hosts = rules.watched and network.needs_check(newest, first, clear=case.clear)
@@ -478,15 +525,24 @@ def _look(rules: RecoveryRules, newest: Plan, *, is_vague: bool) -> Wait | list[
 
     An alarm alone does not freeze the vaults, because it may be withdrawn.
     """
-    view, overdue = rules.view, rules.observed.inspections_overdue
+    view = rules.view
+    overdue = rules.observed.inspections_overdue
     if names := tuple(n for n in hang_reports.uninspected(view, newest) if n not in overdue):
-        what = "workers lost the connection to a peer" if is_vague else "a worker makes no progress"
+        if is_vague:
+            what = "workers lost the connection to a peer"
+        else:
+            what = "a worker makes no progress"
         reason = f"{what}; waiting for reports on the workers of {some_names(names)}"
         return Wait(reason=reason, freeze=is_vague, uninspected=names)
     found = hang_reports.localized(view, newest)
     is_desync = found.failure_class == "collective_desync" and not found.excused
-    behind = hang_reports.timed_out(view, newest) if is_vague and not is_desync else found
-    return [] if behind is None or behind.excused else [hang_reports.witness(view, newest, behind)]
+    if is_vague and not is_desync:
+        behind = hang_reports.timed_out(view, newest)
+    else:
+        behind = found
+    if behind is None or behind.excused:
+        return []
+    return [hang_reports.witness(view, newest, behind)]
 
 
 def _put_off(rules: RecoveryRules, slots: SlotChanges, made: int) -> Wait | None:
@@ -499,17 +555,23 @@ def _put_off(rules: RecoveryRules, slots: SlotChanges, made: int) -> Wait | None
         why = _all_lost(made)
     elif rules.observed.abandoned == slots.wish:
         why = "too much would be lost"
-    return Wait(reason=f"{slots.filled[0].reason}; training goes on, because {why}") if why else None
+    if not why:
+        return None
+    return Wait(reason=f"{slots.filled[0].reason}; training goes on, because {why}")
 
 
 def restart(rules: RecoveryRules, newest: Plan, case: Case, slots: SlotChanges, made: int, *, pause: bool) -> Decision:
     """Decide which state the workers restore, and commit the plan. ``made``: the steps that the run has made."""
-    active, has_failed = slots.nodes_after(newest), bool(case.fallback.reason)
+    active = slots.nodes_after(newest)
+    has_failed = bool(case.fallback.reason)
     drops_state = bool(slots.empty) and not rules.reshards(newest)
     if drops_state and not has_failed:
         reason = f"the captured states fit a group of {counted(len(newest.active), 'node')}, not of {len(active)}"
         case = replace(case, fallback=Fallback(reason=reason, hands_off=case.fallback.hands_off))
-    state = case.state if active == newest.active or drops_state else rules.resume(newest, active)
+    if active == newest.active or drops_state:
+        state = case.state
+    else:
+        state = rules.resume(newest, active)
     newest_state = state.newest if state is not None else None
     if waits := rules.wait_if_lost(newest, state, made, has_failed=case.first is not None):
         return waits
@@ -561,8 +623,13 @@ def _end_instead(
     rules: RecoveryRules, newest: Plan, case: Case, made: int, *, has_failed: bool, shrinks: bool
 ) -> Commit | None:
     """Return the last plan of a run that may not go on without its state. ``has_failed``: the resume has."""
-    cause, reason, exact = case.cause, case.fallback.reason, rules.checkpointing.exact
-    is_by_policy = rules.policy.on_no_standby == "shrink" if fallback.is_refusal(cause) else shrinks and not has_failed
+    cause = case.cause
+    reason = case.fallback.reason
+    exact = rules.checkpointing.exact
+    if fallback.is_refusal(cause):
+        is_by_policy = rules.policy.on_no_standby == "shrink"
+    else:
+        is_by_policy = shrinks and not has_failed
     is_inherited_state = is_inherited(rules.view, newest, made)
     is_new_job = is_inherited_state and not is_by_policy
     code = fallback.ending_code(cause if has_failed else None, case.streak, exact=exact, is_new_job=is_new_job)
@@ -584,15 +651,19 @@ def _end_instead(
 
 def no_standby(newest: Plan, rules: RecoveryRules, case: Case, empty: Sequence[Vacancy], made: int) -> Decision:
     """Wait for a standby, or end the run. The newest state is then written to files."""
-    what, cause = "; ".join(v.reason for v in empty), case.cause
+    what = "; ".join(v.reason for v in empty)
+    cause = case.cause
     code = fallback.code_for(cause, ExitCode.TRAINING_FAILED)
     settle: Settle = "window"
     if any(v.dismissed for v in empty):
-        reason, settle = f"{what}, and no standby is there to take over", "brief"
+        reason = f"{what}, and no standby is there to take over"
+        settle = "brief"
     elif rules.policy.on_no_standby == "fail":
         reason = f"{what}; no standby is there and recovery.on_no_standby is fail"
     elif rules.observed.wait_over:
-        reason, code, settle = f"{what}; no standby came within join_timeout", ExitCode.INFRASTRUCTURE_LOST, "now"
+        reason = f"{what}; no standby came within join_timeout"
+        code = ExitCode.INFRASTRUCTURE_LOST
+        settle = "now"
     else:
         state = case.state
         had_no_state = state is None or not (state.step or state.lost or state.silence)

@@ -147,7 +147,10 @@ class Facts:
 
     def wait_for_holdings(self, silent: frozenset[str] = frozenset()) -> Wait | None:
         """Return a ``Wait`` if a node, except those in ``silent``, has not yet reported what state it holds."""
-        names = unreported(self.view, self.observed.holdings_overdue | silent) if self.checkpointing.enabled else ()
+        if self.checkpointing.enabled:
+            names = unreported(self.view, self.observed.holdings_overdue | silent)
+        else:
+            names = ()
         if not names:
             return None
         reason = f"waiting for reports on saved state from {some_names(names)}"
@@ -182,12 +185,14 @@ class Facts:
         if not self.checkpointing.enabled:
             return None
         trusted = newest_trusted(self.view, newest) if newest is not None else None
-        trusted, reshards = (0, 0) if by_itself else trusted, self.reshards(newest)
+        trusted = (0, 0) if by_itself else trusted
+        reshards = self.reshards(newest)
         return resume(self.view, self.config, newest, active, self.known, trusted=trusted, reshards=reshards)
 
     def reshards(self, newest: Plan | None) -> bool:
         """Return whether the workers may get a state of another number of ranks. Only they can tell whether it fits."""
-        kept, was_refused = self.checkpointing, newest is not None and newest.reshard_refused
+        kept = self.checkpointing
+        was_refused = newest is not None and newest.reshard_refused
         return kept.enabled and not (kept.exact or was_refused) and self.view.group is None
 
     def made(self, newest: Plan, first: blame.FaultWitness | None) -> int:

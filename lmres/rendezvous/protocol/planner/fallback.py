@@ -123,7 +123,8 @@ def in_full(cause: Cause) -> str:
 
 def _one_down(newest: Plan, cause: Cause, streak: Streak, failures: int, *, exact: bool) -> FallbackChoice:
     """Return the fallback after a failed resume, which is number ``failures`` in a row."""
-    own, was_back = newest.fallback.own_failure, came_back(cause, streak)
+    own = newest.fallback.own_failure
+    was_back = came_back(cause, streak)
     # Failed resumes do not interrupt the count of the program's own failure, or the two would take turns for ever.
     own_streak = newest.streak if own and newest.streak.signature == own else None
     if failures < MAX_FAILURES:
@@ -152,7 +153,10 @@ def resume_failed(newest: Plan, cause: Cause, streak: Streak, *, limit: int) -> 
         return False
     if _has_raised(cause, RESUME_ERROR):
         return True
-    is_early = cause.on_way_back if cause.step is None else cause.step <= newest.recovery_step
+    if cause.step is None:
+        is_early = cause.on_way_back
+    else:
+        is_early = cause.step <= newest.recovery_step
     if not newest.recovery_step or not is_early:
         return False
     if source == "unclear" and 0 < streak.count < limit:
@@ -179,14 +183,18 @@ def ending_code(cause: Cause | None, streak: Streak, *, exact: bool, is_new_job:
         return None
     if cause is not None and (not _is_ours(cause) if is_new_job else came_back(cause, streak)):
         return code_for(cause, ExitCode.NO_PROGRESS)
-    return ExitCode.BAD_CONFIGURATION if is_new_job else ExitCode.TRAINING_FAILED
+    if is_new_job:
+        return ExitCode.BAD_CONFIGURATION
+    return ExitCode.TRAINING_FAILED
 
 
 def code_with_state(cause: Cause | None) -> ExitCode:
     """Return the exit code of a run that has trained, and can not go on with the state that it holds."""
     if _has_raised(cause, MISMATCH):
         return ExitCode.BAD_CONFIGURATION
-    return code_for(cause, ExitCode.NO_PROGRESS) if cause is not None else ExitCode.INFRASTRUCTURE_LOST
+    if cause is not None:
+        return code_for(cause, ExitCode.NO_PROGRESS)
+    return ExitCode.INFRASTRUCTURE_LOST
 
 
 def code_for(cause: Cause | None, of_program: ExitCode) -> ExitCode:
@@ -196,10 +204,15 @@ def code_for(cause: Cause | None, of_program: ExitCode) -> ExitCode:
         return ExitCode.INFRASTRUCTURE_LOST
     if cause is not None and cause.exception is not None and is_address_in_use(cause.exception.message):
         return ExitCode.BAD_CONFIGURATION
-    name = cause.exception.type_name if cause is not None and cause.exception is not None else ""
+    if cause is not None and cause.exception is not None:
+        name = cause.exception.type_name
+    else:
+        name = ""
     if not name.startswith("lmres.") or name == _OF_PROGRAM:
         return of_program
-    return ExitCode.BAD_CONFIGURATION if name == _CONFIGURATION else ExitCode.INFRASTRUCTURE_LOST
+    if name == _CONFIGURATION:
+        return ExitCode.BAD_CONFIGURATION
+    return ExitCode.INFRASTRUCTURE_LOST
 
 
 def is_consequence(newest: Plan, cause: Cause | None) -> bool:
@@ -233,7 +246,9 @@ def next_crawls(newest: Plan, cause: Cause | None) -> int:
     if cause is None or cause.step is None or before is None or is_from_outside(cause):
         return 0
     gain = cause.step - before
-    return 0 if gain > FEW_STEPS else (newest.crawls or 0) + (gain > 0)
+    if gain > FEW_STEPS:
+        return 0
+    return (newest.crawls or 0) + (gain > 0)
 
 
 def has_no_progress(cause: Cause, streak: Streak, *, limit: int) -> bool:

@@ -86,7 +86,8 @@ def due(
 
 def _attempts(view: View, newest: Plan, policy: Recovery) -> Counter[str]:
     """Return for each node the attempts that have failed since it last kept a new slot for ``strikes_window_s``."""
-    attempts, since_ms = Counter[str](), dict[str, int]()
+    attempts = Counter[str]()
+    since_ms = dict[str, int]()
     for plan in view.plans_after(0):
         for node_id in since_ms.keys() - {n.node_id for n in plan.active}:
             has_lasted = plan.run_ms - since_ms.pop(node_id) >= policy.strikes_window_s * 1000
@@ -98,7 +99,8 @@ def _attempts(view: View, newest: Plan, policy: Recovery) -> Counter[str]:
 
 def grow(facts: Facts, newest: Plan, attempt: Growth) -> Decision:
     """Start the larger group at the step at which all workers are paused, or decline."""
-    view, unheard = facts.view, facts.observed.silent | facts.observed.holdings_overdue
+    view = facts.view
+    unheard = facts.observed.silent | facts.observed.holdings_overdue
     fit = {(m.node_id, m.incarnation): m for m in candidates(view) if m.node_id not in unheard}
     new = [m for n in attempt.nodes if (m := fit.pop((n.node_id, n.incarnation), None))][: lacking(view, newest)]
     active = (*newest.active, *(active_node(slot, m) for slot, m in enumerate(new, start=len(newest.active))))
@@ -121,10 +123,13 @@ def undone(facts: Facts, newest: Plan, case: Case) -> tuple[Vacancy, ...]:
 
     A lost node says nothing about that size, so the usual rules apply to it.
     """
-    first, state, policy = case.first, case.state, facts.policy
+    first = case.first
+    state = case.state
+    policy = facts.policy
     if first is None or first.slot is not None or state is None or newest.is_new_job:
         return ()
-    old, is_same = group_shape(state.topology), state.topology == newest.recovery_topology
+    old = group_shape(state.topology)
+    is_same = state.topology == newest.recovery_topology
     if old is None or not is_same or not (policy.grow and policy.on_no_standby == "shrink"):
         return ()
     if old.local_world_size != facts.config.local_world_size:  # of an earlier job: fewer nodes would not be its group

@@ -32,7 +32,8 @@ def alarmed(view: View, newest: Plan) -> int | None:
 
 def reported_workers(view: View, newest: Plan) -> dict[str, HangReport]:
     """Return the reports since the first alarm or failure, by node id. The ranks have moved since older ones."""
-    since, reports = wanted_since(view, newest), _of_active(view, newest)
+    since = wanted_since(view, newest)
+    reports = _of_active(view, newest)
     return {n: s for n, s in reports.items() if view.revision_of(HangReport, newest.generation, n) >= since}
 
 
@@ -68,7 +69,8 @@ def is_held_up(view: View, newest: Plan) -> bool:
     """Return whether a rank that has not failed, and does not communicate, explains the broken connections of others:
     it has ended, it has closed its connections, or it is stuck where they wait for it."""
     failures = [e.cause for e in view.failures(newest.generation)]
-    failed, reports = {cause.rank for cause in failures}, reported_workers(view, newest)
+    failed = {cause.rank for cause in failures}
+    reports = reported_workers(view, newest)
     others = [w for report in reports.values() for w in report.workers if w.rank not in failed]
     unheard = {rank for ranks in _unheard(view, newest, reports).values() for rank in ranks} - failed
     apart = [w for w in others if w.phase not in _MAY_COMMUNICATE and not w.device]
@@ -82,7 +84,8 @@ def is_held_up(view: View, newest: Plan) -> bool:
 
 def _unheard(view: View, newest: Plan, reports: dict[str, HangReport]) -> dict[str, tuple[int, ...]]:
     """Return the ranks of the nodes that still train and have not reported."""
-    config, done = view.config, view.by_node(Done, newest.generation)
+    config = view.config
+    done = view.by_node(Done, newest.generation)
     size = config.local_world_size if config is not None else 1
     # The program of a replica may count the ranks of all replicas, or only its own.
     heard = ((n.slot, w) for n in newest.active if n.node_id in reports for w in reports[n.node_id].workers)
@@ -99,13 +102,19 @@ def _unheard(view: View, newest: Plan, reports: dict[str, HangReport]) -> dict[s
 def witness(view: View, newest: Plan, found: Localized) -> FaultWitness:
     """Return the verdict in the form of a witness."""
     seen = {w.rank: w for report in reported_workers(view, newest).values() for w in report.workers}
-    is_attributed, nodes = found.verdict == "attributed", {s.node_id for s in found.suspects}
-    alone = found.suspects[0] if is_attributed and len(found.suspects) == 1 else None
+    is_attributed = found.verdict == "attributed"
+    nodes = {s.node_id for s in found.suspects}
+    if is_attributed and len(found.suspects) == 1:
+        alone = found.suspects[0]
+    else:
+        alone = None
     worker = seen.get(alone.rank) if alone is not None else None
     node_id = nodes.pop() if is_attributed and len(nodes) == 1 else ""
-    member, suspects = view.member(node_id), [seen[s.rank] for s in found.suspects if s.rank in seen]
+    member = view.member(node_id)
+    suspects = [seen[s.rank] for s in found.suspects if s.rank in seen]
     step = max((w.step for w in seen.values()), default=None)
-    is_stopped, lowest = any(w.state in ("T", "t") for w in suspects), min((w.step for w in suspects), default=step)
+    is_stopped = any(w.state in ("T", "t") for w in suspects)
+    lowest = min((w.step for w in suspects), default=step)
     cause = Cause(
         failure_class=found.failure_class,
         node_id=node_id,
@@ -127,7 +136,8 @@ def witness(view: View, newest: Plan, found: Localized) -> FaultWitness:
 
 def _of_active(view: View, newest: Plan) -> dict[str, HangReport]:
     """Return the reports of active nodes, without nodes whose workers have succeeded."""
-    reports, done = view.by_node(HangReport, newest.generation), view.by_node(Done, newest.generation)
+    reports = view.by_node(HangReport, newest.generation)
+    done = view.by_node(Done, newest.generation)
     return {
         n.node_id: reports[n.node_id]
         for n in newest.active

@@ -61,18 +61,25 @@ def next_outage(
 
 
 def pause_ms(outage: Outage) -> int:
-    return min(FIRST_PAUSE_MS << min(outage.failures - 2, 16), LONGEST_PAUSE_MS) if outage.failures > 1 else 0
+    if outage.failures > 1:
+        return min(FIRST_PAUSE_MS << min(outage.failures - 2, 16), LONGEST_PAUSE_MS)
+    return 0
 
 
 def hopeless(view: View, outage: Outage, *, least: int) -> str:
     """Return why the run gives up if it has tried for long enough, and at least ``least`` times. Else return ""."""
     limit_s = max((member.join_timeout_s for member in view.live_members()), default=0) or DEFAULT_LIMIT_S
     is_over = outage.failures >= least and outage.lasted_ms >= limit_s * 1000
-    return f"{failed(outage)} in {outage.lasted_ms // 1000} s without a new step" if is_over else ""
+    if not is_over:
+        return ""
+    return f"{failed(outage)} in {outage.lasted_ms // 1000} s without a new step"
 
 
 def failed(outage: Outage) -> str:
-    what = "a server or a file system that the program uses" if outage.is_outside else "the network"
+    if outage.is_outside:
+        what = "a server or a file system that the program uses"
+    else:
+        what = "the network"
     return f"{what} has failed {outage.failures} times"
 
 

@@ -64,7 +64,9 @@ def joined(stretches: Iterable[tuple[int, int]]) -> Stretches:
 def left_out(stretches: Stretches) -> str:
     steps = ", ".join(f"{first}" if first == last else f"{first} to {last}" for first, last in stretches)
     is_one = len(stretches) == 1 and stretches[0][0] == stretches[0][1]
-    return f"the update of step {steps} is left out" if is_one else f"the updates of steps {steps} are left out"
+    if is_one:
+        return f"the update of step {steps} is left out"
+    return f"the updates of steps {steps} are left out"
 
 
 def without_blame(newest: Plan) -> Plan:
@@ -145,7 +147,10 @@ def _answer(plan: Plan, policy: Recovery, restored: int, is_again: bool) -> Numb
         return NumbersAnswer(plan, _REPEATED, is_new=True)
     if any(first <= step <= until for first, until in plan.skipped):
         return NumbersAnswer(plan, "it comes although the optimizers leave out this step", ends=True)
-    words = "it has come again at this step" if is_again else "it follows a step that is left out"
+    if is_again:
+        words = "it has come again at this step"
+    else:
+        words = "it follows a step that is left out"
     words += ", so the data or the program causes it"
     if not skips:
         return NumbersAnswer(plan, f"{words}. {_advice('auto', 'skip', 'report')}", ends=True)

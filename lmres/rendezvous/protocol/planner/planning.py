@@ -73,7 +73,8 @@ class Case:
 
 def calm_case(newest: Plan, generation_ms: int, state: Resume | None, vacancies: list[Vacancy]) -> Case:
     """Return the facts of a new start without a failure."""
-    run_ms, back = newest.run_ms + generation_ms, Fallback(own_failure=newest.fallback.own_failure)
+    run_ms = newest.run_ms + generation_ms
+    back = Fallback(own_failure=newest.fallback.own_failure)
     return Case(strikes=newest.strikes, streak=Streak(), run_ms=run_ms, vacancies=vacancies, state=state, fallback=back)
 
 
@@ -99,7 +100,9 @@ def recovery_plan(view: View, newest: Plan, case: Case, active: tuple[ActiveNode
     quarantined_ids = {q.node_id for q in quarantined}
     dismissed = {v.node.node_id: v.reason for v in slots.filled if v.dismissed}
     busy = {*quarantined_ids, *dismissed, *(n.node_id for n in active)}
-    cause, charged, is_refused = case.cause, case.charged, is_refusal(case.cause)
+    cause = case.cause
+    charged = case.charged
+    is_refused = is_refusal(case.cause)
     is_charged = charged is not None and all(v.node.slot != charged.slot for v in emptied)
     wish = emptied[0] if emptied else None  # without a failure and without this, it is a rehearsal
     has_failed = cause is not None and bool(traits_of(cause.failure_class).sized_as)
@@ -136,10 +139,14 @@ def recovery_plan(view: View, newest: Plan, case: Case, active: tuple[ActiveNode
 
 
 def _reason(view: View, case: Case, slots: SlotChanges, first_slot: int) -> str:
-    parts = [case.cause.headline()] if case.cause and case.cause.headline() not in case.fallback.reason else []
+    if case.cause and case.cause.headline() not in case.fallback.reason:
+        parts = [case.cause.headline()]
+    else:
+        parts = []
     parts += filter(None, [case.remark])
     for v in slots.filled:
-        slot, heir = first_slot + v.node.slot, slots.chosen[v.node.slot].node_id
+        slot = first_slot + v.node.slot
+        heir = slots.chosen[v.node.slot].node_id
         move = f"slot {slot} goes from {v.node.node_id} to {heir}: {v.reason}"
         parts.append(move if v.node.node_id else f"{heir} takes slot {slot}, which was empty")
         if heir in view.reserve_ids():
@@ -159,7 +166,10 @@ def _reason(view: View, case: Case, slots: SlotChanges, first_slot: int) -> str:
         parts.append("no host is named, so the hosts check each other first")
     if case.pause_ms:
         outage = None if case.fallback.hands_off else case.outage
-        why = network.failed(outage) if outage and outage.pause_ms else "the failure has come again"
+        if outage and outage.pause_ms:
+            why = network.failed(outage)
+        else:
+            why = "the failure has come again"
         parts.append(f"{why}, so the start waits {round(case.pause_ms / 1000, 1):g} s")
     return "; ".join(dict.fromkeys(parts))
 
@@ -177,7 +187,9 @@ def settle_time(view: View, case: Case, slots: SlotChanges) -> Settle:
         late = view.revision_of(Member, member.node_id) > vacancy.since_revision > 0
         if late and member.node_id != vacancy.node.node_id:
             return "window"
-    return "brief" if case.cause is not None and case.cause.rank is not None else "now"
+    if case.cause is not None and case.cause.rank is not None:
+        return "brief"
+    return "now"
 
 
 def _still_held(view: View, item: Quarantined) -> bool:
@@ -218,13 +230,19 @@ def run_plan(view: View, parts: Mapping[int, Plan], lead: int, *, joins_at: int 
 
     It has the cause and the reason of the group ``lead``. ``joins_at``: the step of the replicas that train meanwhile.
     """
-    newest, main, generation = view.newest_plan(), parts[lead], view.generation + 1
-    size, groups = len(main.active), len(newest.generations) if newest is not None else len(parts)
+    newest = view.newest_plan()
+    main = parts[lead]
+    generation = view.generation + 1
+    size = len(main.active)
+    groups = len(newest.generations) if newest is not None else len(parts)
     nodes = dict(enumerate(newest.active if newest is not None else ()))
-    kept, sources, writers = [], dict[str, str](), dict[str, str]()
+    kept = []
+    sources = dict[str, str]()
+    writers = dict[str, str]()
     skipped = numbers.joined(each for plan in (*parts.values(), newest) if plan is not None for each in plan.skipped)
     for group, part in sorted(parts.items()):
-        before, first = group_view(view, group).newest_plan(), group * size
+        before = group_view(view, group).newest_plan()
+        first = group * size
         does_start = part.action != "stop" and all(n.node_id for n in part.active)
         starts = ((before.starts or 0) if before is not None else 0) + does_start
         own = replace(part, generation=generation, group=group, starts=starts, skipped=skipped)
@@ -288,7 +306,8 @@ def resumed(plan: Plan, state: Resume | None) -> Plan:
     """Return the plan with the state that it restores."""
     if state is None:
         return plan
-    back, parts = plan.fallback, [part for part in (plan.reason,) if part]
+    back = plan.fallback
+    parts = [part for part in (plan.reason,) if part]
     if back.reason:
         parts.append(back.reason)
         parts.append(f"the program starts by itself, from its own newest checkpoint if it has one{state.silence}")
@@ -297,7 +316,10 @@ def resumed(plan: Plan, state: Resume | None) -> Plan:
         if state.is_finished:
             parts.append("the run has finished there, so only what follows its loop runs, unless the loop goes further")
         if back.failures and state.step:
-            how = "at the first forward, without seeking" if back.direct else "with a looser search for the loop"
+            if back.direct:
+                how = "at the first forward, without seeking"
+            else:
+                how = "with a looser search for the loop"
             how = "in another way" if is_unproved(plan.cause) else how
             parts.append(f"the resume has failed {'twice' if back.failures > 1 else 'once'} and is tried again {how}")
     if plan.set_aside is not None:

@@ -82,7 +82,9 @@ def heard(before: Notice | None, signal: str, now_ms: int, grace_ms: int) -> Not
         return notice
     if before.is_warning and not warning:
         return notice  # the final signal after the warning
-    return before if warning or now_ms - before.at_ms < SAME_SIGNAL_MS else None
+    if warning or now_ms - before.at_ms < SAME_SIGNAL_MS:
+        return before
+    return None
 
 
 # -- time -------------------------------------------------------------------------------------------------------------
@@ -94,7 +96,9 @@ def phase_of(waited_ms: int, within_ms: int) -> Phase:
         return "gather"
     if waited_ms < PAUSE_SHARE * within_ms:
         return "pause"
-    return "tell" if waited_ms < TELL_SHARE * within_ms else "over"
+    if waited_ms < TELL_SHARE * within_ms:
+        return "tell"
+    return "over"
 
 
 def slow_write(write_s: float | None, leave_within_s: float) -> str:
@@ -118,7 +122,10 @@ class Notices:
 
     def phase(self, view: View, newest: Plan | None, now_ms: int) -> Phase:
         """Return the latest phase that any notice has reached."""
-        notices = [view.leaving(n) for n in told_to_leave(view, newest)] if newest is not None else []
+        if newest is not None:
+            notices = [view.leaving(n) for n in told_to_leave(view, newest)]
+        else:
+            notices = []
         keys = [(notice.incarnation, notice.within_ms) for notice in notices if notice is not None]
         if newest is not None and (stop := view.stop_request()) is not None and stop.store_host:
             keys.append((stop.store_host, stop.within_ms))
@@ -141,7 +148,8 @@ def told_to_leave(view: View, newest: Plan) -> tuple[str, ...]:
 
 def was_told_to_end(view: View) -> bool:
     """Return whether a scheduler stopped the job. The next job may then start before these agents have ended."""
-    newest, stop = view.newest_plan(), view.stop_request()
+    newest = view.newest_plan()
+    stop = view.stop_request()
     if newest is None or newest.action != "stop":
         return False
     return any(view.leaving(n.node_id) for n in newest.active) or (stop is not None and bool(stop.store_host))
@@ -149,7 +157,8 @@ def was_told_to_end(view: View) -> bool:
 
 def was_stopped(view: View, exit_code: int | None) -> bool:
     """Return whether an operator or a scheduler has ended the run. It has the exit code of a failure even so."""
-    newest, is_asked = view.newest_plan(), view.stop_request() is not None or was_told_to_end(view)
+    newest = view.newest_plan()
+    is_asked = view.stop_request() is not None or was_told_to_end(view)
     return is_asked and exit_code == ExitCode.TRAINING_FAILED and (newest is None or newest.cause is None)
 
 
@@ -261,7 +270,10 @@ def writers_of(held: Collection[Holdings], key: Key, homes: Mapping[int, str]) -
         # A part may be stored with another copy in the same vault.
         copies = [copy for copy in h.copies if (copy.step, copy.origin) == key]
         is_spread = any(len(copy.has) < len(PART_NAMES) for copy in copies)
-        there = {part for c in h.copies if c.place == "memory" for part in c.held()} if is_spread else set()
+        if is_spread:
+            there = {part for c in h.copies if c.place == "memory" for part in c.held()}
+        else:
+            there = set()
         for copy in copies:
             if copy.place == "durable" or not is_spread or all(part in there for _, part in copy.parts()):
                 nodes.setdefault(-1 if copy.for_all else copy.rank, set()).add(h.node_id)
@@ -288,7 +300,9 @@ def loss_notice(made: int) -> str:
 
 def last_orders(view: View) -> Plan | None:
     """Return the plan that may have ``writers``: the newest one, or that of a run that has succeeded."""
-    return view.finished.files if view.finished is not None else view.newest_plan()
+    if view.finished is not None:
+        return view.finished.files
+    return view.newest_plan()
 
 
 def unsaved(view: View, newest: Plan) -> tuple[str, ...]:
@@ -315,7 +329,10 @@ def files_result(view: View, newest: Plan) -> str:
             text += f" if it has --nnodes={nodes}" + ("" if newest.reshard_refused else " or can reshard the state")
         return text
     older = _newest_in_files(view, newest)
-    left = f"from step {older}, which is in files" if older else "from the program's own checkpoint, if it has one"
+    if older:
+        left = f"from step {older}, which is in files"
+    else:
+        left = "from the program's own checkpoint, if it has one"
     if newest.parts or (config is not None and config.is_large):  # no vault may have read the files of all ranks
         left = "from the newest step that is complete in files, if there is one"
     if problems:

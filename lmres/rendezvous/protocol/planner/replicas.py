@@ -70,7 +70,9 @@ def decide_run(
     ``observed`` returns what this agent's clock knows of a group, or of the run. Each ``Commit`` has a plan of the
     whole run, so at most one of them can be committed.
     """
-    config, newest, seen = view.config, view.newest_plan(), observed(None)
+    config = view.config
+    newest = view.newest_plan()
+    seen = observed(None)
     is_over = view.is_over or (newest is None and view.stop_request() is not None)
     if quorum is None or config is None or is_over:
         return {None: decide(view, policy, seen, checkpointing, watched=watched)}
@@ -85,7 +87,9 @@ def decide_run(
     if seen.reconnects and (reason := network.hopeless(view, seen.reconnects, least=policy.no_progress_limit)):
         return _fail(run, f"{reason}: the replicas can not connect")  # the checks of the hosts have named none
     delivery = signals.deliver(run, newest)
-    return {None: delivery} if delivery is not None else _recover(run, newest)
+    if delivery is not None:
+        return {None: delivery}
+    return _recover(run, newest)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -100,7 +104,8 @@ class _Run(RecoveryRules):
         return all(self.observed_of(n).pause_overdue for n in training(self.view))
 
     def of(self, group: int) -> _GroupRules:
-        own, seen = group_view(self.view, group), self.observed_of(group)
+        own = group_view(self.view, group)
+        seen = self.observed_of(group)
         policy = replace(self.policy, rehearse_at_step=None)
         return _GroupRules(own, self.config, policy, seen, self.checkpointing, self.watched, run=self, group=group)
 
@@ -154,7 +159,10 @@ class _GroupRules(RecoveryRules):
             return state
         if newest is None:
             return replace(state, lost=state.lost and (state.refused or not self.has_twin))
-        own = f"its own is of step {state.step}" if state.step else "it has none of its own"
+        if state.step:
+            own = f"its own is of step {state.step}"
+        else:
+            own = "it has none of its own"
         words = f"gets the state from a replica that trains ({some_names(self.donors)})"
         is_given = self.donors and not any(each.cause.trouble for each in self.view.failures(newest.generation))
         return replace(state, lost=False, words=words if is_given else f"the newest stored state counts, and {own}")
@@ -184,7 +192,8 @@ class _GroupRules(RecoveryRules):
         elif decision is None and slots.empty:
             decision = self._do_without(newest, case, slots)
         elif decision is None:
-            rules, used = self.taking(takes), {*takes, *(n.node_id for n in newest.active)}
+            rules = self.taking(takes)
+            used = {*takes, *(n.node_id for n in newest.active)}
             waits = rules.wait_for_holdings(self.observed.silent - used)
             decision = waits or restart(rules, newest, case, slots, self.made(newest, case.first), pause=False)
         return replace(decision, takes=takes) if isinstance(decision, Wait) and decision.freeze else decision
@@ -193,21 +202,32 @@ class _GroupRules(RecoveryRules):
         """Return a ``Wait`` while the workers train. Nothing has failed, so they leave between two steps."""
         why = (*going, *slots.filled, *slots.kept, *slots.empty)[0].reason
         if was_asked(self.view):
-            return Wait(reason=f"{why}; its replica leaves after a step") if self.is_member else None
+            if not self.is_member:
+                return None
+            return Wait(reason=f"{why}; its replica leaves after a step")
         least = self.run.quorum.min_replicas if going else 1
         if not (going or slots.filled) or self.view.by_node(Done, newest.generation):
             return Wait(reason=f"{why}; training goes on until a standby joins")
         if len(self.donors) < least:
-            others = "another replica has" if least == 1 else f"a standby joins or {least} other replicas have"
+            if least == 1:
+                others = "another replica has"
+            else:
+                others = f"a standby joins or {least} other replicas have"
             return Wait(reason=f"{why}; training goes on until {others} the training state")
         request = LeaveRequest(generation=newest.generation, group=self.group)
-        return Wait(reason=f"{why}; its replica leaves after a step", leave=request) if self.is_member else None
+        if not self.is_member:
+            return None
+        return Wait(reason=f"{why}; its replica leaves after a step", leave=request)
 
     def _do_without(self, newest: Plan, case: Case, slots: SlotChanges) -> Decision:
         """Wait for a standby. A slot that a plan has left empty is no failure."""
-        policy = self.policy if any(v.node.node_id for v in slots.empty) else replace(self.policy, on_no_standby="wait")
+        if any(v.node.node_id for v in slots.empty):
+            policy = self.policy
+        else:
+            policy = replace(self.policy, on_no_standby="wait")
         decision = no_standby(newest, replace(self, policy=policy), case, slots.empty, self.made(newest, case.first))
-        whole, quorum = self.run.view, self.run.quorum
+        whole = self.run.view
+        quorum = self.run.quorum
         complete = whole.derived("complete", lambda: sum(map(is_complete, group_views(whole))))
         begins_together = quorum.world == "fixed" and whole.get(Begun) != Begun(has_begun=True)
         others_train = complete >= quorum.min_replicas and not begins_together
@@ -223,7 +243,8 @@ class _GroupRules(RecoveryRules):
             return recover(self, newest, frozenset())
         if (waits := self.wait_for_holdings(self.observed.silent)) is not None:
             return waits
-        state, vacant = self.resume(newest, newest.active), missing(self.view, newest, [])
+        state = self.resume(newest, newest.active)
+        vacant = missing(self.view, newest, [])
         case = calm_case(newest, self.observed.generation_ms, state, vacant)
         decision = self.fill(newest, replace(case, streak=newest.streak), has_ended=True)
         if isinstance(decision, Commit) and decision.plan.action == "restart":
@@ -253,7 +274,9 @@ def _wait_for_all(found: Mapping[int, Decision | Plan | None], *, pause: bool = 
     """Return the waits if one of these groups waits. The vaults of the others stay frozen until it has decided."""
     waits: dict[int | None, Wait] = {n: each if isinstance(each, Wait) else _FROZEN for n, each in found.items()}
     reason = next((wait.reason for wait in waits.values() if wait.reason), "")
-    return {None: Wait(reason=reason, pause=pause), **waits} if reason else None
+    if not reason:
+        return None
+    return {None: Wait(reason=reason, pause=pause), **waits}
 
 
 def _together(run: _Run, found: Mapping[int, Decision], *, lead: int | None = None, pause: bool = False) -> Decisions:
@@ -274,7 +297,8 @@ def _together(run: _Run, found: Mapping[int, Decision], *, lead: int | None = No
 
 def _start(run: _Run) -> Decisions:
     """Give all slots out, and let the vaults of each group look for its files."""
-    config, size = run.config, run.quorum.replica_nodes
+    config = run.config
+    size = run.quorum.replica_nodes
     found = first_nodes(replace(run, checkpointing=Checkpointing()))
     if isinstance(found, Wait):
         return {None: found}
@@ -296,7 +320,8 @@ def _start(run: _Run) -> Decisions:
 
 def _shut_down(run: _Run, newest: Plan) -> Decisions | None:
     """Decide for nodes that were told to end, unless their groups can leave while the others go on."""
-    view, staying = run.view, run.staying()
+    view = run.view
+    staying = run.staying()
     spare = spare_count(view) if staying else 0
     others_wait = run.policy.on_no_standby != "fail"
     shutdown = preemption.shutdown(view, newest, spare=spare, phase=run.observed.leaving, others_wait=others_wait)
@@ -315,7 +340,8 @@ def _last_parts(run: _Run, shutdown: preemption.Shutdown) -> dict[int, Decision]
 
 def _finish(run: _Run, newest: Plan) -> Decisions | None:
     """Decide for a run in which the workers of each group have ended with exit code 0, or can not start."""
-    views, epoch = group_views(run.view), run.view.get(Epoch)
+    views = group_views(run.view)
+    epoch = run.view.get(Epoch)
     ended = [n for n, own in enumerate(views) if have_all(own, Done)]
     absent = [n for n, own in enumerate(views) if n not in ended and not is_complete(own)]
     finished = epoch.finished if epoch is not None else ()  # from the final state, no step is left to make
@@ -329,7 +355,8 @@ def _finish(run: _Run, newest: Plan) -> Decisions | None:
             return None
         why = f"replica {some_names(sorted(finished))} completed the training"
         return _fail(run, f"{why}, but was lost before the end of the program, so the job must be started again")
-    is_fixed, causes = run.quorum.world == "fixed", {n: _head(views[n]).cause for n in late}
+    is_fixed = run.quorum.world == "fixed"
+    causes = {n: _head(views[n]).cause for n in late}
     last = max(done.step or 0 for n in ended for done in views[n].by_node(Done, views[n].generation).values())
     for n, cause in causes.items():
         if has_result and cause and cause.failure_class == "collective_desync" and (cause.step or 0) >= last:
@@ -343,7 +370,8 @@ def _finish(run: _Run, newest: Plan) -> Decisions | None:
         owing = [n for n in late if n == 0 or n in failed]
         if owing and all(map(is_complete, views)):
             why = f"replica {some_names(owing)} came back too late for the end of the program, so all repeat it"
-            found, taken = dict[int, Decision](), frozenset[str]()
+            found = dict[int, Decision]()
+            taken = frozenset[str]()
             for n in ended:
                 found[n] = replace(run.of(n), taken=taken).start_again(why)
                 taken |= _taken_by(run, found[n])
@@ -359,7 +387,10 @@ def _finish(run: _Run, newest: Plan) -> Decisions | None:
     if waits := _wait_for_all(files):
         return waits
     parts = {n: each for n, each in files.items() if isinstance(each, Plan)}
-    plan = replace(run_plan(run.view, parts, min(parts)), reason=parts[min(parts)].reason) if parts else None
+    if parts:
+        plan = replace(run_plan(run.view, parts, min(parts)), reason=parts[min(parts)].reason)
+    else:
+        plan = None
     return {None: succeeded(newest, reason, plan)}
 
 
@@ -370,7 +401,8 @@ def _fail(run: _Run, reason: str, code: ExitCode = ExitCode.INFRASTRUCTURE_LOST)
 
 
 def _recover(run: _Run, newest: Plan) -> Decisions:
-    views, taken = group_views(run.view), frozenset(newest.dismissed)
+    views = group_views(run.view)
+    taken = frozenset(newest.dismissed)
     found: Decisions = {}
     for group in sorted(range(len(views)), key=lambda n: is_complete(views[n])):
         decision = _of_group(run, group, taken)
@@ -402,7 +434,9 @@ def _taken_by(run: _Run, decision: Decision) -> set[str]:
 
 def _with_rehearsal(run: _Run, newest: Plan, wait: Wait) -> Wait:
     """Ask the last replica to leave and come back, if a rehearsal is due and no other is on its way."""
-    view, staying, least = run.view, run.staying(), run.quorum.min_replicas
+    view = run.view
+    staying = run.staying()
+    least = run.quorum.min_replicas
     at_step = restarts.appointment(view, newest, run.policy.rehearse_at_step)
     request = restarts.due_rehearsal(view, newest, at_step, run.observed.step)
     if request is None or len(staying) < sum(map(is_complete, group_views(view))):
@@ -411,16 +445,19 @@ def _with_rehearsal(run: _Run, newest: Plan, wait: Wait) -> Wait:
     if len(staying) <= least:
         reason = f"one replica must leave while {least} go on, but only {len(staying)} train"
         return Wait(reason=wait.reason, record=request.declined(reason))
-    why, group = f"a rehearsal ({request.reason})", staying[-1]
+    why = f"a rehearsal ({request.reason})"
+    group = staying[-1]
     return Wait(reason=why, leave=LeaveRequest(generation=newest.generations[group], group=group, rehearsal=why))
 
 
 def _of_group(run: _Run, group: int, taken: frozenset[str]) -> Decision:
-    own, epoch = group_view(run.view, group), run.view.get(Epoch)
+    own = group_view(run.view, group)
+    epoch = run.view.get(Epoch)
     steady: list[Wait] = own.derived("steady", list)  # so a large run decides only for the groups that have news
     if steady:
         return steady[0]
-    rules, newest = replace(run.of(group), taken=taken), _head(own)
+    rules = replace(run.of(group), taken=taken)
+    newest = _head(own)
     if have_all(own, Done):
         if have_all(own, Stepped) or epoch is None or epoch.is_last:
             return Wait(reason=f"replica {group} has ended the program")

@@ -66,7 +66,8 @@ def paused_state(facts: Facts, newest: Plan, active: tuple[ActiveNode, ...], why
         return facts.wait_for_pause(newest, why) or late
     if waits := facts.wait_for_holdings(facts.observed.silent - {n.node_id for n in newest.active}):
         return replace(waits, pause=True)
-    step, state = pausing.target(facts.view, newest), facts.resume(newest, active)
+    step = pausing.target(facts.view, newest)
+    state = facts.resume(newest, active)
     if state is None or state.step != step:
         return f"the state is not protected: step {step} could not be restored by all ranks"
     return state
@@ -136,12 +137,16 @@ def rehearse(facts: Facts, newest: Plan, request: Rehearsal) -> Decision:
 
 def roll_back(facts: Facts, newest: Plan, request: Rollback) -> Decision:
     """Restart the workers at the step that the operator asks for, or decline."""
-    view, observed, why = facts.view, facts.observed, f"a rollback to step {request.step} ({request.reason})"
+    view = facts.view
+    observed = facts.observed
+    why = f"a rollback to step {request.step} ({request.reason})"
     if problem := obstacle_to_rollback(view, newest, facts.checkpointing):
         return decline(facts, newest, request, problem)
     if waits := facts.wait_for_holdings(observed.silent - {n.node_id for n in newest.active}):
         return waits
-    known, now, reshards = facts.known, facts.resume(newest, newest.active), facts.reshards(newest)
+    known = facts.known
+    now = facts.resume(newest, newest.active)
+    reshards = facts.reshards(newest)
     found = _states(newest, known)
     # Of a step that was made twice, the later one counts.
     key = max((k for k, problem in found.items() if k.step == request.step and not problem), default=None)
@@ -154,11 +159,16 @@ def roll_back(facts: Facts, newest: Plan, request: Rollback) -> Decision:
         return decline(facts, newest, request, _refusal(found, request.step, known))
     if request.skip:
         stretch = (key.step + 1, key.step + request.skip)
-        newest, why = replace(newest, skipped=joined((*newest.skipped, stretch))), f"{why}; {left_out((stretch,))}"
+        newest = replace(newest, skipped=joined((*newest.skipped, stretch)))
+        why = f"{why}; {left_out((stretch,))}"
     plan = calm_plan(facts, newest, newest.active, state, why)
-    made, aside = max(facts.made(newest, None), now.step, key.step), now.newest
+    made = max(facts.made(newest, None), now.step, key.step)
+    aside = now.newest
     if aside in (None, key):
-        aside = (now.step, now.from_origin) if now.from_origin > key.origin else None
+        if now.from_origin > key.origin:
+            aside = (now.step, now.from_origin)
+        else:
+            aside = None
     plan = replace(plan, rollback=True, steps_made=made, set_aside=aside)
     state = replace(state, words=f"resumes at step {key.step}, and abandons all later states{state.silence}")
     return commit(request, plan, state)
@@ -187,7 +197,9 @@ def _obstacle_of(key: Key, newest: Plan, known: Known, history: int) -> str:
     if not all(copy.finite for copy in copies):
         return "it has values that are not finite"
     ranks = {copy.rank for copy in copies}
-    return "" if any(copy.for_all or len(ranks) >= copy.world_size for copy in copies) else "not all ranks have it"
+    if any(copy.for_all or len(ranks) >= copy.world_size for copy in copies):
+        return ""
+    return "not all ranks have it"
 
 
 def _states(newest: Plan, known: Known) -> dict[Key, str]:
@@ -198,7 +210,10 @@ def _states(newest: Plan, known: Known) -> dict[Key, str]:
     current = next(own, None)
     # Without a state of this generation, only a restored one shows that the files are of this history.
     current = current or next(iter(keys if newest.recovery_step else ()), None)
-    history = stock.copies[current][0].root if current is not None else newest.origin
+    if current is not None:
+        history = stock.copies[current][0].root
+    else:
+        history = newest.origin
     return {key: _obstacle_of(key, newest, known, history) for key in keys}
 
 
@@ -206,7 +221,13 @@ def _refusal(found: dict[Key, str], step: int, known: Known) -> str:
     """Return why the run does not go back to this step, with the steps to which it can."""
     why = next((why or "not all ranks have it" for key, why in found.items() if key.step == step), "")
     steps = sorted({key.step for key, problem in found.items() if not problem and key.step != step}, reverse=True)
-    more = f" and {counted(len(steps) - _MAX_LISTED, 'older one')}" if len(steps) > _MAX_LISTED else ""
-    kept = f"kept are the steps {', '.join(map(str, steps[:_MAX_LISTED]))}{more}" if steps else "no other step is kept"
+    if len(steps) > _MAX_LISTED:
+        more = f" and {counted(len(steps) - _MAX_LISTED, 'older one')}"
+    else:
+        more = ""
+    if steps:
+        kept = f"kept are the steps {', '.join(map(str, steps[:_MAX_LISTED]))}{more}"
+    else:
+        kept = "no other step is kept"
     unread = next((f"; {node} has not read the files ({text})" for node, text in known.stock.unlisted.items()), "")
     return f"step {step} {f'can not be used, because {why}' if why else 'is not kept'}{unread}; {kept}"

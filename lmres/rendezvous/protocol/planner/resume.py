@@ -204,7 +204,8 @@ def resume(
     ``is_wanted``: the operator asks for that state, so it is restored even if it has led to a failure before.
     """
     slots = {n.slot: n.node_id for n in active}
-    doubts, silent = doubts_of(newest, trusted), unreported(view)
+    doubts = doubts_of(newest, trusted)
+    silent = unreported(view)
     last_origin = max((key.origin for key in known.stock.copies), default=0)
     origin = 1 + max(last_origin, newest.origin if newest is not None else 0)
     silence = f"; without a report from {some_names(silent)}" if silent else ""
@@ -225,14 +226,21 @@ def resume(
             doubts=doubts,
         )
         found = choice(reshards=view.group is None)  # replicas heal each other, so they have one shape
-        old = group_shape(found.topology) if isinstance(found, RestoreChoice) else None
+        if isinstance(found, RestoreChoice):
+            old = group_shape(found.topology)
+        else:
+            old = None
         is_resized = old is not None and old.world_size != len(slots) * config.local_world_size
         return choice() if is_resized and not reshards else found
 
     found = pick(doubts, trusted)
     best = pick(doubts, trusted, frozenset()) if banned else found
-    newest_key = (best.step, best.origin) if isinstance(best, RestoreChoice) else None
-    knows_all, is_doubted = not silence and not known.is_partial, isinstance(found, NothingToRestore)
+    if isinstance(best, RestoreChoice):
+        newest_key = (best.step, best.origin)
+    else:
+        newest_key = None
+    knows_all = not silence and not known.is_partial
+    is_doubted = isinstance(found, NothingToRestore)
     if newest is not None and isinstance(found, NothingToRestore) and doubts and trusted != (0, 0) and knows_all:
         found, doubts = choose_despite(pick, newest.doubts, doubts) or (found, doubts)
     elif newest is not None and isinstance(found, RestoreChoice) and trusted is None and is_corrupt:
@@ -260,7 +268,9 @@ def resume(
 
 def _explained(nothing: Resume, found: NothingToRestore, view: View, stock: Stock, *, is_asked: bool) -> Resume:
     """Say why no state is restored. If there was one, it counts as lost, unless none is trusted or that is asked."""
-    newest, silence, was_complete = view.newest_plan(), nothing.silence, found.lost
+    newest = view.newest_plan()
+    silence = nothing.silence
+    was_complete = found.lost
     if newest is None and not found.refused:
         # A history with a single incomplete step is what a job leaves that was killed while it wrote its first one.
         # A rescue may leave more of them, so its steps do not count.
@@ -270,7 +280,8 @@ def _explained(nothing: Resume, found: NothingToRestore, view: View, stock: Stoc
     began_again = newest is not None and not newest.recovery_step and bool(stock.copies)
     from_zero = is_asked or (began_again and all(any(d.covers(key) for d in nothing.doubts) for key in stock.copies))
     was_there = not from_zero and (was_complete or (newest is not None and newest.recovery_step > 0))
-    refused, why = found.refused and not from_zero, found.reason
+    refused = found.refused and not from_zero
+    why = found.reason
     if was_there and not was_complete:
         why = f"no node has a copy of the state any more ({why})"
     if refused:

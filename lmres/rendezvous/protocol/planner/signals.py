@@ -33,5 +33,6 @@ def deliver(facts: Facts, newest: Plan) -> Wait | None:
 
 
 def is_delivered(view: View, signalled: Signalled) -> bool:
-    delivery, revision = view.get(Delivery), view.mod_revision(view.keys.of_record(signalled))
+    delivery = view.get(Delivery)
+    revision = view.mod_revision(view.keys.of_record(signalled))
     return delivery is not None and view.holds(signalled) and revision <= delivery.revision

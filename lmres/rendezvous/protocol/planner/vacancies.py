@@ -105,13 +105,16 @@ def merged(found: Iterable[Vacancy]) -> list[Vacancy]:
 def missing(view: View, newest: Plan, witnesses: list[blame.FaultWitness]) -> list[Vacancy]:
     """Return the slots whose node has gone, is unfit, or is to be drained or replaced."""
     unfit = {w.cause.node_id: w.cause for w in witnesses if not w.fit}
-    replaced, slots, found = to_be_replaced(view, newest), {n.node_id: n.slot for n in newest.active}, []
+    replaced = to_be_replaced(view, newest)
+    slots = {n.node_id: n.slot for n in newest.active}
+    found = []
     # If it is not known which of two is wrong, a standby takes the higher slot. Its node is not quarantined.
     undecided = (e.cause for e in view.evidence(newest.generation) if e.evict and not e.attributed)
     suspects = ({s.node_id for s in cause.suspects} & slots.keys() for cause in undecided)
     swapped = {max(nodes, key=slots.__getitem__) for nodes in suspects if len(nodes) > 1}
     for node in newest.active:
-        name, hold = node.node_id, view.hold(node.node_id)
+        name = node.node_id
+        hold = view.hold(node.node_id)
         if not name:
             reason = f"slot {newest.first_slot + node.slot} is empty"
             found.append(Vacancy(node, reason, hard=True, failure_class=newest.failure_class))
@@ -247,7 +250,10 @@ def _able(view: View, members: Iterable[Member]) -> list[Member]:
 def readmit_advice(view: View) -> str:
     """Return a clause that names the live nodes that an operator could readmit to fill a slot; empty without any."""
     newest = view.newest_plan()
-    active = {node.node_id for node in newest.active} if newest is not None else set()
+    if newest is not None:
+        active = {node.node_id for node in newest.active}
+    else:
+        active = set()
     excluded = active.union(view.reserve_ids())
     clauses = []
     for member in view.live_members():
@@ -268,7 +274,8 @@ def differences(view: View) -> dict[str, tuple[str, ...]]:
     """
 
     def compared() -> dict[str, tuple[str, ...]]:
-        known, newest = {(e.node_id, e.incarnation): e.parts for _, e in view.under(Equipment)}, view.newest_plan()
+        known = {(e.node_id, e.incarnation): e.parts for _, e in view.under(Equipment)}
+        newest = view.newest_plan()
         if newest is not None and newest.fallback.failures:
             newest = plan_of_snapshot(view, newest) or newest
         counts: dict[str, Counter[str]] = {}
@@ -306,4 +313,6 @@ def silent_neighbours(view: View, newest: Plan, vacancies: list[Vacancy], silent
 
 def _domain(view: View, node_id: str) -> str:
     member = view.member(node_id)
-    return member.failure_domain if member is not None else node_id
+    if member is not None:
+        return member.failure_domain
+    return node_id

@@ -83,7 +83,8 @@ class Gpus:
 
     def memory(self) -> dict[int, GpuMemory]:
         """Return the memory of each device that reports it, by index."""
-        nvml, found = self._nvml, {}
+        nvml = self._nvml
+        found = {}
         for index in self._visible:
             with contextlib.suppress(nvml.NVMLError):  # ``read`` reports a broken device
                 device = nvml.nvmlDeviceGetHandleByIndex(index)
@@ -132,7 +133,9 @@ class Gpus:
             return self._values(index, self._nvml.nvmlDeviceGetHandleByIndex(index))
         except self._nvml.NVMLError as error:
             is_lost = error.value in _BROKEN | _NO_SUCH_DEVICE
-            return Gpu(index=index, lost=str(error)) if is_lost else Gpu(index=index, unread=str(error))
+            if is_lost:
+                return Gpu(index=index, lost=str(error))
+            return Gpu(index=index, unread=str(error))
 
     def _values(self, index: int, device: Any) -> Gpu:
         """Raises NVMLError if the device is broken."""
@@ -179,7 +182,9 @@ class Gpus:
 
 def _text(value: str | bytes) -> str:
     """Older packages return bytes."""
-    return value.decode(errors="replace") if isinstance(value, bytes) else value
+    if isinstance(value, bytes):
+        return value.decode(errors="replace")
+    return value
 
 
 def _import() -> Any:
@@ -187,7 +192,10 @@ def _import() -> Any:
         import pynvml
     except ImportError:
         there = os.path.exists("/dev/nvidiactl")  # noqa: PTH110 (a device)
-        hint = "a GPU is present, but the package nvidia-ml-py is not installed" if there else "no NVIDIA driver found"
+        if there:
+            hint = "a GPU is present, but the package nvidia-ml-py is not installed"
+        else:
+            hint = "no NVIDIA driver found"
         raise CannotRead(hint) from None
     except Exception as error:  # a broken installation can raise any exception
         raise CannotRead(f"pynvml cannot be imported: {error!r}") from error

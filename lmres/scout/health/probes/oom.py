@@ -58,7 +58,9 @@ class OomWatch:
                 self._killed.discard(pid)
                 self._group, self._host = _taken(self._group, group), _taken(self._host, host)
                 if in_group:
-                    return GROUP if _rose(self._hits, cgroups.limit_hits(self._membership, self._root)) else KERNEL
+                    if _rose(self._hits, cgroups.limit_hits(self._membership, self._root)):
+                        return GROUP
+                    return KERNEL
                 return HOST
             if self._log is None and group is None and _rose(self._host, host):
                 self._host = _taken(self._host, host)
@@ -91,4 +93,6 @@ def _rose(before: int | None, now: int | None) -> bool:
 
 def _taken(before: int | None, now: int | None) -> int | None:
     """Count one kill of the rise as explained."""
-    return before + 1 if before is not None and _rose(before, now) else before
+    if before is not None and _rose(before, now):
+        return before + 1
+    return before

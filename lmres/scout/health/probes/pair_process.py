@@ -38,7 +38,8 @@ class _Relay(dist.Store):  # type: ignore[misc]
 
     def __init__(self, channel: socket.socket) -> None:
         super().__init__()
-        self._channel, self._lines = channel, channel.makefile("rb")
+        self._channel = channel
+        self._lines = channel.makefile("rb")
         self._values: dict[str, str] = {}
         self._counts: Counter[str] = Counter()
 
@@ -88,7 +89,8 @@ def try_collective(store: dist.Store, rank: int, devices: int) -> dict[str, obje
         if devices:
             torch.cuda.set_device(device)
         group = dist.new_group() if devices else None  # a group of NCCL serves one GPU
-        values, times = torch.empty(COLLECTIVE_BYTES[devices > 0] // 4, device=device), []
+        values = torch.empty(COLLECTIVE_BYTES[devices > 0] // 4, device=device)
+        times = []
         for _ in range(REPEATS):
             values.fill_(rank + 1)[0].item()
             began_s = time.perf_counter()

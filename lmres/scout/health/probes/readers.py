@@ -30,7 +30,10 @@ class CannotRead(Exception):
 def read_memory() -> MemoryReading:
     host = psutil.virtual_memory()
     group = min(cgroups.memory_groups(), key=lambda g: g.free, default=None)
-    limits = {} if group is None else {"group_limit": group.limit, "group_free": group.free}
+    if group is None:
+        limits = {}
+    else:
+        limits = {"group_limit": group.limit, "group_free": group.free}
     return MemoryReading(total=host.total, available=host.available, **limits)
 
 
@@ -39,7 +42,8 @@ def read_disk(path: Path) -> Disk:
         status = os.statvfs(path)
     except OSError as error:
         raise CannotRead(f"the file system of {path} does not answer: {error.strerror}") from error
-    total, free = status.f_blocks * status.f_frsize, status.f_bavail * status.f_frsize
+    total = status.f_blocks * status.f_frsize
+    free = status.f_bavail * status.f_frsize
     return Disk(path=str(path), total=total, free=free, read_only=bool(status.f_flag & os.ST_RDONLY))
 
 
@@ -89,7 +93,8 @@ def interface_addresses() -> Iterator[tuple[str, str]]:
 
 def read_ports(devices: Path = RDMA_DEVICES, environ: Mapping[str, str] = os.environ) -> tuple[rdma.Port, ...]:
     """Read the RDMA ports that NCCL may use. A counter that the device does not have counts as 0."""
-    found, choice = [], environ.get("NCCL_IB_HCA", "")
+    found = []
+    choice = environ.get("NCCL_IB_HCA", "")
     for folder in sorted(devices.glob("*/ports/*")) if environ.get("NCCL_IB_DISABLE") != "1" else ():
         name = f"{folder.parent.parent.name}:{folder.name}"
         if rdma.is_selected(choice, name):
@@ -118,7 +123,8 @@ def read_driver(modules: Path = Path("/sys/module")) -> str:
 def read_clock() -> int:
     """Return the milliseconds by which the wall clock is ahead of the monotonic one. That is read before and after it,
     so that a pause in between is not taken for a jump."""
-    before, wall = time.monotonic_ns(), time.time_ns()
+    before = time.monotonic_ns()
+    wall = time.time_ns()
     return (wall - (before + time.monotonic_ns()) // 2) // 1_000_000
 
 

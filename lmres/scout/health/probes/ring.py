@@ -151,7 +151,9 @@ class RingCheck:
 
     def _collective(self, theirs: PairCheck) -> PairResult | None:
         """Both sides have a result from the first that has one. It then ends its process."""
-        me, devices, sent = self.record.by, min(self.record.devices, theirs.devices), dict[str, str]()
+        me = self.record.by
+        devices = min(self.record.devices, theirs.devices)
+        sent = dict[str, str]()
         with started(self._host, int(me > theirs.by), devices) as messages:
             for _ in self._turns(_limit_s(devices)):
                 theirs = self._seen.get(theirs.by, theirs)
@@ -191,7 +193,8 @@ class Messages:
     """The parent's end of the socket. The end of the process reads as an error."""
 
     def __init__(self, channel: socket.socket) -> None:
-        self._channel, self._rest = channel, b""
+        self._channel = channel
+        self._rest = b""
 
     def send(self, message: Mapping[str, object]) -> None:
         with contextlib.suppress(ConnectionError):  # ``read`` reports it
@@ -205,7 +208,9 @@ class Messages:
         except ConnectionError:
             data = b""
         *lines, self._rest = (self._rest + data).split(b"\n")
-        return [json.loads(line) for line in lines] if data else [{"error": "the process of the check has crashed"}]
+        if data:
+            return [json.loads(line) for line in lines]
+        return [{"error": "the process of the check has crashed"}]
 
 
 @contextlib.contextmanager

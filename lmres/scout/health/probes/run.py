@@ -176,7 +176,9 @@ class _SlowCheck:
             self._is_running = False
             return reading
         is_late = time.monotonic() - self._since_s >= self.limit_s
-        return rules.skipped(self.check, f"it has not answered for {self.limit_s:g} s") if is_late else None
+        if not is_late:
+            return None
+        return rules.skipped(self.check, f"it has not answered for {self.limit_s:g} s")
 
     def _run(self) -> None:
         self._readings.put(_guarded(self.check, self.read))

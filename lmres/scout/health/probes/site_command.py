@@ -87,7 +87,8 @@ class SiteCommand:
         assert process.stdout is not None
         output = process.stdout.fileno()
         os.set_blocking(output, False)
-        head, end_s = b"", time.monotonic() + self.timeout_s
+        head = b""
+        end_s = time.monotonic() + self.timeout_s
         # The process is not reaped here: its pid and group must stay reserved until ``_end``.
         while os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:
             if self._stopped.wait(_POLL_S):
@@ -97,7 +98,8 @@ class SiteCommand:
             head = _read(output, head)
         head = _read(output, head)
         _end(process)
-        code, text = process.returncode, head.decode("utf-8", "replace")
+        code = process.returncode
+        text = head.decode("utf-8", "replace")
         if code in _NOT_FOUND:
             raise CannotRead(f"the health command cannot be run (exit code {code}): {text}")
         if code < 0:

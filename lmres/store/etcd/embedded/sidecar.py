@@ -61,9 +61,12 @@ class MemberLifetime:
     has_heartbeats: bool = True
 
     def __post_init__(self) -> None:
-        self._wait_ms, self._reason = 0 if self.founds else self.silent_ms, "its agent ended before the run began"
+        self._wait_ms = 0 if self.founds else self.silent_ms
+        self._reason = "its agent ended before the run began"
         self._has_begun = not self.founds
-        self._newest = self._unchanged_ms = self._unread_ms = 0
+        self._newest = 0
+        self._unchanged_ms = 0
+        self._unread_ms = 0
         self.end = ""
 
     def observe(self, newest: int | None, passed_ms: int, *, has_agent: bool) -> None:
@@ -71,7 +74,8 @@ class MemberLifetime:
         ``passed_ms``: the time since the last observation. ``has_agent``: the agent that has started the member still
         runs."""
         if not newest and not self._has_begun and has_agent:
-            self._unchanged_ms = self._unread_ms = 0
+            self._unchanged_ms = 0
+            self._unread_ms = 0
             return
         self._has_begun = True
         if newest is None:
@@ -84,10 +88,13 @@ class MemberLifetime:
             self._unread_ms = 0
         if newest is not None and newest != self._newest:
             if newest:
-                self._wait_ms, self._reason = self.silent_ms, f"no agent was heard for {self.silent_ms // 1000} s"
+                self._wait_ms = self.silent_ms
+                self._reason = f"no agent was heard for {self.silent_ms // 1000} s"
             else:
-                self._wait_ms, self._reason = 0, "the run is over"
-            self._newest, self._unchanged_ms = newest, 0
+                self._wait_ms = 0
+                self._reason = "the run is over"
+            self._newest = newest
+            self._unchanged_ms = 0
         if self.has_heartbeats or not newest:
             self._unchanged_ms += passed_ms
         if self._unchanged_ms >= self._wait_ms + SETTLE_MS:
@@ -163,8 +170,11 @@ def member_environment(environ: Mapping[str, str]) -> dict[str, str]:
 def _watch(member: subprocess.Popen[bytes], settings: SidecarSettings, signals: list[int]) -> str:
     """Wait until the member must end or has ended, and return why."""
     login = Login(EtcdAccess(), read_secret(settings.secret_file))
-    connection, never = MemberConnection(settings.host, settings.port, EtcdAccess()), threading.Event()
-    lifetime, before, has_records = settings.lifetime, time.monotonic(), False
+    connection = MemberConnection(settings.host, settings.port, EtcdAccess())
+    never = threading.Event()
+    lifetime = settings.lifetime
+    before = time.monotonic()
+    has_records = False
     while not lifetime.end:
         time.sleep(_POLL_S)
         trim_log()  # the member writes there too
@@ -172,7 +182,8 @@ def _watch(member: subprocess.Popen[bytes], settings: SidecarSettings, signals: 
             return f"it exited with code {member.returncode}"
         if signals:
             return f"this host's processes got signal {signals[0]}"
-        newest, deadline = None, Deadline(_REQUEST_MS)
+        newest = None
+        deadline = Deadline(_REQUEST_MS)
         connected = partial(connection.opened, deadline, never)
         try:
             reply = login.post(connected, "kv/range", newest_request(settings.prefix), deadline)

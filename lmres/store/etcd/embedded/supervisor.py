@@ -176,7 +176,9 @@ class MemberSupervisor:
 
     def _send(self, path: str, body: bytes, timeout_ms: int = CHANGE_MS) -> bytes:
         """Send a request to the first member that answers and belongs to this run."""
-        deadline, endpoints, problem = Deadline(timeout_ms), self.store.endpoints, ""
+        deadline = Deadline(timeout_ms)
+        endpoints = self.store.endpoints
+        problem = ""
         for index, (host, port) in enumerate(endpoints):
             share = Deadline(max(1, int(deadline.left_s() * 1000 / (len(endpoints) - index))))
             try:
@@ -185,7 +187,9 @@ class MemberSupervisor:
                     if self.store.cluster not in ("", decode(found, MembersReply).header.cluster_id):
                         # Of another run, on a host that was lost.
                         raise StoreUnavailable(f"etcd at {host} port {port} belongs to another cluster than before")
-                    return found if path == LIST else self._post(member, path, body, share)
+                    if path == LIST:
+                        return found
+                    return self._post(member, path, body, share)
             except AlreadyExists:
                 raise
             except StoreError as error:
@@ -231,14 +235,18 @@ class MemberSupervisor:
         self._sidecar = self._start(step, members, binary, claim, founds=founds)
         # Where no member can live, the pauses grow, and another host takes over.
         self._retry.started(int(time.monotonic() * 1000))
-        instead = f" instead of {self._removed}" if self._removed not in ("", step.address.name) else ""
+        if self._removed not in ("", step.address.name):
+            instead = f" instead of {self._removed}"
+        else:
+            instead = ""
         level = logging.INFO if instead else logging.DEBUG
         log.log(level, "this agent runs a member of the store at %s%s", step.address.client_url, instead)
 
     def _start(
         self, step: Step, members: Sequence[KnownMember], binary: tuple[str, ...], claim: socket.socket, *, founds: bool
     ) -> subprocess.Popen[bytes]:
-        address, store = step.address, self.store.address
+        address = step.address
+        store = self.store.address
         data = self.state_dir / f"etcd-{address.port}"  # an earlier agent's member may still use this folder
         # The name of a host may lead to loopback on that host, but not on others. So only an endpoint that is loopback
         # everywhere limits the member to it.
