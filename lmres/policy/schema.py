@@ -19,13 +19,14 @@ import json
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, fields
-from typing import Annotated, Any, Final, Literal, TypeAlias, get_args
+from typing import Annotated, Any, Final, Literal, TypeAlias
 
 import msgspec
 import yaml
 from msgspec import Meta
 
 from lmres.policy import webhook_url
+from lmres.policy.health_checks import DEFAULT_CHECKS, HealthCheckName
 from lmres.policy.messages import shown
 from lmres.policy.strict_yaml import Section, StrictDumper, dotted_fields, read_section
 from lmres.policy.values import with_spellings
@@ -50,7 +51,6 @@ ClassPath: TypeAlias = Annotated[
 ]
 
 Reaction: TypeAlias = Literal["report", "replace"]
-HealthCheck: TypeAlias = Literal["memory", "disk", "cpu", "gpu", "network"]
 
 
 def setting(default: object, text: str, *, is_secret: bool = False) -> Any:
@@ -206,7 +206,7 @@ class HealthPolicy(Section):
     interval_s: Annotated[float, Meta(ge=0.1, le=MAX_SECONDS)] = setting(
         5.0, "Time between two health checks of a host."
     )
-    checks: tuple[HealthCheck, ...] = setting(get_args(HealthCheck), "Built-in checks to run.")
+    checks: tuple[HealthCheckName, ...] = setting(DEFAULT_CHECKS, "Built-in checks to run.")
     command: Line | None = setting(
         None, "A command of your own; an exit code other than 0 means that the host is unhealthy."
     )

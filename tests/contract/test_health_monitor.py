@@ -175,7 +175,7 @@ def test_a_check_that_never_answers_is_skipped_and_others_continue(
     patient.fitness.start()
     try:  # on a busy machine other checks miss that limit too
         (off,) = eventually(lambda: [e for e in patient.events.named("protection_off") if e["parts"] == ["disk"]])
-        assert mentions(off["reason"], "not answered", "0.5 s")
+        assert mentions(off["reason"], "timed out", "0.5 s")
         sick.write_text("")
         eventually(lambda: patient.fitness.record is not None and not patient.fitness.record.fit)
     finally:

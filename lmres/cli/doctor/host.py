@@ -12,7 +12,7 @@ from lmres.cli.doctor.finding import CheckResult, Status
 from lmres.errors import ConfigError, StoreUnavailable
 from lmres.policy.schema import Policy
 from lmres.rendezvous.options import parse_endpoint
-from lmres.scout.health.probes.run import CheckedHost, look_once
+from lmres.scout.health.probes.run import CHECK_CLASSES, CheckedHost, look_once
 from lmres.system import addresses as network
 from lmres.system import cgroups, networks
 
@@ -141,27 +141,18 @@ def check_process_control() -> CheckResult:
 
 
 _STATUS: dict[str, Status] = {"fit": "ok", "unfit": "fail", "skipped": "skip"}
-_ADVICE = {
-    "memory": "end the processes that use the memory, or use another host",
-    "disk": "free some space, or choose another folder (state_dir)",
-    "cpu": "check the host's cooling",
-    "network": "check the cable, the switch port and the driver",
-    "rdma": "check the cable and the switch port (ibstat shows details)",
-    "gpu": "reset or replace the device (nvidia-smi -q shows details)",
-    "command": "see what your own check reports (detection.health.command)",
-}
-_SKIPPED = ("clock", "kernel")
-"""Checks that watch for events. Running them once says nothing."""
 
 
 def check_health(policy: Policy | None) -> dict[str, CheckResult]:
     """Run each health check of an agent once, and the command of the policy if it names one."""
     address = network.route_address(socket.AF_INET) or network.route_address(socket.AF_INET6) or "127.0.0.1"
     host = CheckedHost(folder=Path(gettempdir()), address=lambda: address)
-    return {
-        f"health_{r.check}": CheckResult(
-            _STATUS[r.status], r.found, _ADVICE.get(r.check, "") if r.status == "unfit" else ""
-        )
-        for r in look_once((policy or Policy()).detection.health, host)
-        if r.check not in _SKIPPED
-    }
+
+    results = {}
+    for reading in look_once((policy or Policy()).detection.health, host):
+        check_class = CHECK_CLASSES[reading.check]
+        if check_class.watches_events:  # a single run would observe nothing
+            continue
+        advice = check_class.advice if reading.status == "unfit" else ""
+        results[f"health_{reading.check}"] = CheckResult(_STATUS[reading.status], reading.found, advice)
+    return results

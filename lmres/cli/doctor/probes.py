@@ -22,7 +22,7 @@ def try_vault(folder: str | Path) -> CheckResult:
     """Start a vault in this folder, let it set up the shared memory of a rank, and end it."""
     options = VaultOptions(run_id="doctor", node_id="doctor", address="127.0.0.1")
     try:
-        vault = Vault.start(options, state_dir=Path(folder), on_event=lambda kind, fields: None)
+        vault = Vault.start(options, state_dir=Path(folder), on_event=lambda event: None)
         try:
             vault.assign(Assignment(generation=1, ranks=(0,), world_size=1, topology="1x1", members=("doctor",)))
             limit = vault.status()["memory_limit_bytes"]

@@ -97,7 +97,7 @@ def judge_lines(
     if faults:
         return Reading(check=CHECK, status="unfit", found=faults[0], fact=True, lasting_ms=EVENT_STANDS_MS)
     if notes:
-        return Reading(check=CHECK, found=notes[0], warning=notes[0])
+        return Reading(check=CHECK, found=notes[0], warning=notes[0], warning_is_event=True)
     return Reading(check=CHECK, found=f"nothing of concern in {counted(len(lines), 'new line')}")
 
 

@@ -87,4 +87,4 @@ def ports_reading(first: Mapping[str, Port], last: Mapping[str, Port], ports: Se
         if (rise := now[name].errors - last[name].errors) > 0:
             return Reading(check=CHECK, status="unfit", found=f"port {name} keeps counting errors, {rise} at last")
     found = f"active ports: {sum(port.is_active for port in ports)} of {len(ports)}"
-    return Reading(check=CHECK, found=found, warning=warning)
+    return Reading(check=CHECK, found=found, warning=warning, warning_is_event=True)

@@ -42,8 +42,6 @@ MIN_ERRORS_PER_S = 1.0
 MAX_DROP_FRACTION = 0.05
 MIN_DROPS_PER_S = 50.0
 CLOCK_JUMP_MS = 1_000
-LASTING_WARNINGS = frozenset({"cpu", "memory", "disk", "gpu", "network"})
-"""Checks whose warnings describe a lasting state, not an event."""
 MAX_REASON_CHARS = 200
 RECOVERY_ACTIONS = {
     1: "a reset",
@@ -148,6 +146,8 @@ class Reading:
     fact: bool = False
     lasting_ms: int = 0
     warning: str = ""
+    warning_is_event: bool = False
+    """Whether the warning is about an event, and is reported every time. A lasting condition is reported once."""
 
 
 def skipped(check: str, reason: str) -> Reading:
@@ -252,7 +252,7 @@ def clock_reading(before_ms: int | None, now_ms: int) -> Reading:
         warning = f"the wall clock jumped by {jumped / 1000:+.1f} s"
     else:
         warning = ""
-    return Reading(check="clock", found=warning or "no jumps", warning=warning)
+    return Reading(check="clock", found=warning or "no jumps", warning=warning, warning_is_event=True)
 
 
 def gpu_reading(before: Iterable[Gpu], now: Iterable[Gpu]) -> Reading:
@@ -373,7 +373,7 @@ class _CheckHistory:
                 self.reason = None
         # A lasting state is reported once, an event each time.
         self.warnings = self.warnings + 1 if reading.warning else 0
-        if reading.warning and (reading.check not in LASTING_WARNINGS or self.warnings == TREND_READINGS):
+        if reading.warning and (reading.warning_is_event or self.warnings == TREND_READINGS):
             yield HealthMessage(check=reading.check, kind="warning", text=reading.warning)
 
 

@@ -271,5 +271,5 @@ def test_lasting_warnings_are_reported_once_and_events_each_time() -> None:
     assert told == [0, 0, 1, 0, 0, 0]
     judge.take([good("cpu")], 7)
     assert sum(len(judge.take([slow], 8 + i)[1]) for i in range(4)) == 1
-    jump = good("clock", warning="jumped")
+    jump = clock_reading(0, 5_000)
     assert [len(judge.take([jump], i)[1]) for i in range(2)] == [1, 1]

@@ -1,0 +1,31 @@
+"""Health check of the NVIDIA GPUs that are visible to the job."""
+
+from lmres.scout.health import rules
+from lmres.scout.health.probes.gpus import BrokenDriver, Gpus
+from lmres.scout.health.probes.health_check import CheckContext, HealthCheck
+from lmres.scout.health.rules import Reading
+
+
+class GpuHealthCheck(HealthCheck):
+    """Fails if NVML reports a lost or overheated GPU, new uncorrectable errors, a lost NVLink or a pending reset."""
+
+    name = "gpu"
+    advice = "reset or replace the device (nvidia-smi -q shows details)"
+    may_block = True
+
+    def __init__(self, context: CheckContext) -> None:
+        super().__init__(context)
+        self._gpus: Gpus | None = None
+        self._baseline: tuple[rules.Gpu, ...] = ()
+
+    def read(self) -> Reading:
+        if self._gpus is None:
+            try:
+                self._gpus = Gpus()
+            except BrokenDriver as error:
+                return Reading(check=self.name, status="unfit", found=str(error), fact=True)
+            self.context.gpu_addresses = self._gpus.pci_addresses
+
+        devices = self._gpus.read()
+        self._baseline = rules.gpu_base(self._baseline, devices)
+        return rules.gpu_reading(self._baseline, devices)
