@@ -21,10 +21,24 @@ from lmres.observer.metrics import METRICS
 from lmres.policy.schema import Policy
 from lmres.policy.strict_yaml import Section
 from lmres.rendezvous import event_table, options, phases
+from tests import public_api
 
 PAGES = sorted((Path(__file__).parents[1] / "docs" / "reference").glob("*.md"))
 GENERATED = re.compile(r"(<!-- generated: ([\w ]+) -->\n).*?(<!-- end -->)", re.DOTALL)
 OWN_TABLES = {"fault_detected": "a-fault", "plan_committed": "a-plan", "recovery_completed": "phases"}
+API_DIRECTIVES = {
+    # Programs do not construct a session.
+    "lmres.adapters.session:Session": (
+        "::: lmres.adapters.session.Session\n"
+        '    options: {merge_init_into_class: false, filters: ["!^_", "!^enabled$"]}'
+    ),
+    # The docstring of the module is the guide to writing an adapter.
+    "lmres.adapters.spi.framework:Framework": (
+        "::: lmres.adapters.spi.framework\n"
+        "    options: {members: [Framework], show_root_heading: false, show_root_toc_entry: false}"
+    ),
+}
+"""The mkdocstrings directives of the public names that need special options."""
 
 
 def patches_table() -> str:
@@ -139,7 +153,25 @@ def exits_of_commands() -> Iterator[tuple[str, str]]:
                 yield f"`{name}`", help_text
 
 
+def api() -> str:
+    """Return the sections of the API page."""
+    blocks = []
+    for section in public_api.SECTIONS:
+        blocks.append(f"## {section.title}")
+        if section.intro:
+            blocks.append(section.intro)
+        for path in public_api.import_paths(section.documented):
+            blocks.append(API_DIRECTIVES.get(path, f"::: {path.replace(':', '.')}"))
+        if section.documented and section.listed:
+            blocks.append("### Related names")
+        if section.listed:
+            rows = [(shown(module), shown(tuple(names.split()))) for module, names in section.listed.items()]
+            blocks.append(table("module, names", rows).rstrip())
+    return "\n\n".join(blocks) + "\n"
+
+
 TABLES: dict[str, Callable[[], str]] = {
+    "api": api,
     "policy": policy,
     "keys": lambda: meanings("key", options.KEYS),
     "variables": lambda: meanings("variable", options.VARIABLES),

@@ -22,6 +22,7 @@ import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import Work
 from torch.utils._pytree import tree_leaves
+from typing_extensions import deprecated
 
 from lmres.errors import ProgramError
 from lmres.quorum.collectives.device import DeviceGroup
@@ -499,6 +500,23 @@ def unwrapped(pg: ProcessGroup | None) -> ProcessGroupGloo | None:
     while isinstance(pg, ProcessGroupWrapper):
         pg = pg.parent
     return pg if isinstance(pg, ProcessGroupGloo) else None
+
+
+@deprecated("uses_nccl is deprecated; check whether the group is a ProcessGroupNCCL instead")
+def uses_nccl(pg: ProcessGroup | None) -> bool:
+    """Return whether a ``Manager`` with this process group reduces CUDA tensors with NCCL."""
+    if pg is None:
+        return bool(torch.cuda.is_available())
+    return isinstance(unwrapped(pg), ProcessGroupNCCL)
+
+
+@deprecated("own_timeout is deprecated; read ProcessGroupGloo.timeout instead")
+def own_timeout(pg: ProcessGroup | None) -> timedelta | None:
+    """Return the timeout of a process group if it was set explicitly, and None otherwise."""
+    group = unwrapped(pg)
+    if group is None or group.timeout is TIMEOUT:
+        return None
+    return group.timeout
 
 
 class _Unavailable:

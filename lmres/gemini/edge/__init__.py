@@ -1,0 +1,1 @@
+"""Deprecated import paths of lmres 0.1."""

@@ -1,0 +1,170 @@
+"""The list of all public Python names. Everything else in ``lmres`` is internal.
+
+``tests/reference.py`` generates ``docs/reference/api.md`` from this list. ``tests/unit/test_public_api.py`` checks that
+each name can be imported and is compatible with its pinned signature in ``tests/public_api.txt``.
+
+To make a name public, add it here, then run ``python -m tests.signatures`` and ``bash tests/fix.sh``. Never remove or
+edit a released entry: if the object is renamed or moved, leave an alias at the listed path.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+NamesByModule = Mapping[str, str]
+"""For each module, its names, separated by spaces."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class ApiSection:
+    """A section of the API page.
+
+    Attributes:
+        title: The heading.
+        intro: The Markdown text below the heading.
+        documented: The names that the page shows with their docstrings.
+        listed: The names that the page only lists in a table.
+        pins_signatures: If False, only the import paths are stable, not the parameters and members.
+    """
+
+    title: str
+    intro: str = ""
+    documented: NamesByModule = field(default_factory=dict)
+    listed: NamesByModule = field(default_factory=dict)
+    pins_signatures: bool = True
+
+    def paths(self) -> list[str]:
+        """Return all names of the section, as ``module:name``."""
+        return import_paths(self.documented) + import_paths(self.listed)
+
+
+def import_paths(names_by_module: NamesByModule) -> list[str]:
+    """Return each name as ``module:name``."""
+    return [f"{module}:{name}" for module, names in names_by_module.items() for name in names.split()]
+
+
+SECTIONS = (
+    ApiSection(
+        title="In a training program",
+        documented={"lmres": "enable session", "lmres.adapters.session": "Session"},
+        listed={"lmres": "__version__", "lmres.errors": "ConfigError LmresError ProgramError"},
+    ),
+    ApiSection(
+        title="An adapter for your own trainer",
+        intro="Import `Framework` from `lmres.adapters.frameworks.interface`.",
+        documented={"lmres.adapters.spi.framework": "Framework"},
+        listed={
+            "lmres.adapters.any_source": "any_source",
+            "lmres.adapters.frameworks.interface": "Framework",
+            "lmres.adapters.spi.engine": "AddedStates Engine Forwards Memory Position",
+            "lmres.adapters.spi.framework": "Counters",
+        },
+    ),
+    ApiSection(
+        title="Quorum mode",
+        intro="This section and the next three have [torchft's names and module paths](../torchft.md).",
+        documented={
+            "lmres.quorum.manager": "Manager WorldSizeMode",
+            "lmres.quorum.optim": "Optimizer",
+            "lmres.quorum.ddp": "DistributedDataParallel",
+            "lmres.quorum.data": "DistributedSampler",
+            "lmres.quorum.local_sgd": "LocalSGD DiLoCo",
+        },
+        listed={
+            "lmres.quorum": (
+                "DiLoCo DistributedDataParallel DistributedSampler LocalSGD Manager Optimizer ProcessGroupBabyNCCL "
+                "ProcessGroupBabyXCCL ProcessGroupGloo ProcessGroupNCCL ProcessGroupXCCL "
+                "checkpointing coordination data ddp local_sgd manager optim process_group"
+            ),
+            "lmres.quorum.collectives.unpickling": "NotLoadable",
+            "lmres.quorum.ddp": "PureDistributedDataParallel",
+            "lmres.quorum.local_sgd": "extract_local_tensor",
+            "lmres.quorum.optim": "OptimizerWrapper",
+        },
+    ),
+    ApiSection(
+        title="Process groups",
+        intro='The "baby" groups for gloo and NCCL are aliases of the plain ones. The XCCL groups raise an error.',
+        documented={
+            "lmres.quorum.process_group": (
+                "ProcessGroup ProcessGroupGloo ProcessGroupNCCL ProcessGroupDummy ProcessGroupWrapper "
+                "ErrorSwallowingProcessGroupWrapper ManagedProcessGroup ReconfigureOptions "
+                "create_store_client reconfigure_with_store"
+            ),
+        },
+        listed={
+            "lmres.quorum.process_group": (
+                "ProcessGroupBabyGloo ProcessGroupBabyNCCL ProcessGroupBabyXCCL ProcessGroupXCCL"
+            ),
+        },
+    ),
+    ApiSection(
+        title="Coordination",
+        documented={"lmres.quorum.coordination": "LighthouseServer LighthouseClient Quorum QuorumMember Timestamp"},
+    ),
+    ApiSection(
+        title="Checkpoint transports",
+        documented={"lmres.quorum.checkpointing": "CheckpointTransport HTTPTransport PGTransport"},
+        listed={
+            "lmres.quorum.checkpointing.http_transport": "HTTPTransport",
+            "lmres.quorum.checkpointing.pg_transport": "PGTransport",
+            "lmres.quorum.checkpointing.transport": "CheckpointTransport",
+        },
+    ),
+    ApiSection(
+        title="Scripting",
+        intro=(
+            "These names start a local test cluster, simulate a fleet, observe a run, and read policies. The packages\n"
+            "`lmres.drill`, `lmres.fleet` and `lmres.observer` each have an example in their docstring."
+        ),
+        listed={
+            "lmres.cli.main": "main",
+            "lmres.drill.cluster": "C10D Cluster ClusterError Node exit_on_signals wait_until",
+            "lmres.fleet.faults": "DAY_S RATES drawn",
+            "lmres.fleet.losses": "Times restarting",
+            "lmres.fleet.slots": "interruptions",
+            "lmres.observer.client": "NoAnswer NoSuchRun NothingListens Observer RunAddress",
+            "lmres.observer.event_files": "read_events",
+            "lmres.observer.events": "incidents_of_events",
+            "lmres.observer.incidents": "incidents_of_run",
+            "lmres.policy": (
+                "Policy diff_policies parse_policy policy_digest policy_schema policy_to_dict policy_to_yaml"
+            ),
+            "lmres.policy.schema": "Recovery",
+            "lmres.rendezvous.phases": "PHASES",
+            "lmres.rendezvous.plugin": "get_handler",
+        },
+    ),
+    ApiSection(
+        title="Deprecated names",
+        intro="These are kept for programs that were written for an earlier release. Do not use them in new code.",
+        listed={
+            "lmres.adapters.frameworks.checkpoints": "saved to_begin_with",
+            "lmres.adapters.spi.engine": "Hooks KeptState Loop Objects Reads Steps",
+            "lmres.adapters.spi.released": "ReleasedCheckpointer ReleasedEngine",
+            "lmres.gemini.edge.durable": "Pruned prune run_folder",
+            "lmres.gemini.files.bucket": "Bucket is_outage",
+            "lmres.observer.edge": "event_files observer requests",
+            "lmres.observer.edge.event_files": "read_events",
+            "lmres.observer.edge.observer": "Observer RunAddress watch_heartbeats",
+            "lmres.observer.edge.requests": "HoldResult NotEnded StopResult hold_node stop_run wait_for_end",
+            "lmres.quorum.data": "MAX_SLOTS SampleAssigner",
+            "lmres.quorum.manager": "JOIN_S Assigner",
+            "lmres.quorum.process_group": "TIMEOUT BackgroundCollectives own_timeout unwrapped uses_nccl",
+        },
+    ),
+    ApiSection(
+        title="Deprecated import paths",
+        intro=(
+            "Earlier releases exported these names, which work on internal data structures. They can still be imported,"
+            "\nbut their parameters and fields may change."
+        ),
+        listed={
+            "lmres.adapters.capture.restore": "Misfit apply",
+            "lmres.quorum.epoch": "Epoch",
+            "lmres.rendezvous.protocol.planner.decide": "Commit Decision Wait decide",
+        },
+        pins_signatures=False,
+    ),
+)
+
+PUBLIC_PATHS = [path for section in SECTIONS for path in section.paths()]
