@@ -1,7 +1,8 @@
-"""Watch the loss and the updates of the live program, and decide which of its snapshots are good.
+"""Watch the loss and the updates of the live program.
 
 ``readings`` fetches a few numbers in each step without waiting for a device. ``damage`` decides whether non-finite
-values have damaged the training, and ``losses`` looks for spikes. This module connects them to the events of a step.
+values have damaged the training, ``losses`` looks for spikes, and ``validation`` decides which snapshots to keep. This
+module connects them to the events of a step.
 
 After bad numbers, the steps up to them are repeated with an inspection after each, which gives the exact step.
 """
@@ -9,52 +10,19 @@ After bad numbers, the steps up to them are repeated with an inspection after ea
 import functools
 import math
 from collections.abc import Callable, Sequence
-from enum import Enum, auto
 
 import torch
 
-from lmres.adapters.capture.copy import CopyResult
 from lmres.adapters.numbers.damage import DamageWatch
-from lmres.adapters.numbers.inspection import PARAMETER, VARIANCE, Inspector
+from lmres.adapters.numbers.inspection import Inspector
 from lmres.adapters.numbers.losses import LossWatch, StepNumbers
 from lmres.adapters.numbers.readings import Readings
+from lmres.adapters.numbers.validation import SnapshotValidator
 from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.proof import ranks
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.link.messages import BadNumbers
 from lmres.link.settings import ResumeSettings
-
-HUGE = 100
-DOUBTED_STEPS = 8
-"""After an update ``HUGE`` times larger than any before, NaN may follow. No snapshot is kept for this many steps."""
-
-
-class Verdict(Enum):
-    """What the numbers of a snapshot allow."""
-
-    GOOD = auto()
-    RETAKE = auto()
-    """It has non-finite values, and those of the live model have just been accepted. The next snapshot will do."""
-    DOUBTED = auto()
-    """It is finite, but NaN may soon follow from it."""
-    BAD_BUFFERS = auto()
-    """Only running variances are damaged, in which replicas may rightly differ."""
-    NOT_FINITE = auto()
-
-
-class _UpdateSizes:
-    """Finds updates that are far larger than all before. ``doubted``: the steps that follow the last of them."""
-
-    def __init__(self) -> None:
-        self.doubted = range(0)
-        self._largest = 0.0
-        self._count = 0
-
-    def add(self, step: int, update: float) -> None:
-        if update > HUGE * self._largest > 0 and self._count > DOUBTED_STEPS:
-            self.doubted = range(step, step + DOUBTED_STEPS)
-        self._largest = max(self._largest, update)
-        self._count += 1
 
 
 class NumberWatch:
@@ -80,20 +48,16 @@ class NumberWatch:
         self.readings = Readings(engine.objects, self._inspector.is_accepted)
         self._damage = DamageWatch(self._inspector, settings, report, lambda: engine.steps)
         self._losses = LossWatch(engine, settings, report)
-        self._sizes = _UpdateSizes()
+        self.validator = SnapshotValidator(self.readings, self._inspector, self._damage, only_reports=self.only_reports)
         self._repeated = range(settings.resume_step + 1, settings.careful_until + 1)
         self._loss: float | None = None
         """The sum since the last update."""
         self._has_backward = False
         """Whether there was a backward since the last update."""
         self._has_noted_loss = False
-        self._has_bad_sample = False
         self._checked_for_save = 0
-        self._last_verdict = Verdict.GOOD
         self._trained_by: set[int] | None = None
         """The ids of the optimizers at the first update after ``begin``."""
-        self._checks_state = not self.only_reports
-        """Whether a snapshot is suspect if something other than its parameters is not finite."""
 
     @property
     def is_calm(self) -> bool:
@@ -155,7 +119,8 @@ class NumberWatch:
         if self._is_inspected(steps + 1) or (self._damage.first_bad_step and not self.only_reports):
             self.readings.poll(waits=True)  # also tells the other ranks before their update where NaN began
             self._damage.review_at_loss()
-            self._has_bad_sample &= self._damage.is_suspected
+            if not self._damage.is_suspected:
+                self.validator.clear_bad_sample()
 
     def updated(self, step: int, optimizer: torch.optim.Optimizer | None, *, is_new: bool) -> None:
         """Handle the end of an optimizer's step. ``is_new``: no other optimizer has made this step before."""
@@ -189,48 +154,6 @@ class NumberWatch:
         """Handle the end of the program, which can no longer repair its model. ``when``: for the message."""
         self._damage.check_at_end(when)
 
-    # -- snapshots
-
-    def judge_snapshot(self, step: int, copied: CopyResult, *, is_forced: bool) -> Verdict:
-        """Return whether the run could go on from the snapshot of a step, and learn from it."""
-        self.readings.poll()
-        verdict = self._judge_values(step, copied, is_forced=is_forced)
-        self._last_verdict = verdict
-        if verdict is not Verdict.GOOD:
-            return verdict
-        self._damage.saw_finite_snapshot(step)
-        if step in self._sizes.doubted and not self.only_reports and not is_forced:
-            return Verdict.DOUBTED
-        self._damage.finite_step = step
-        return Verdict.GOOD
-
-    def _judge_values(self, step: int, copied: CopyResult, *, is_forced: bool) -> Verdict:
-        damage = self._damage
-        if copied.all_finite and not self.only_reports:
-            self._checks_state = True
-        has_bad_state = self._checks_state and not copied.all_finite
-        has_bad_sample = self._has_bad_sample and not self.only_reports
-        may_hide_damage = self._inspector.has_accepted and damage.is_suspected
-        if copied.finite and not (has_bad_state or has_bad_sample or may_hide_damage):
-            return Verdict.GOOD
-        findings = damage.review(is_urgent=is_forced)
-        roles = {finding.role for finding in findings}
-        if self.only_reports:
-            roles &= {PARAMETER}
-        if not has_bad_sample:  # the forward of the next step may have changed them since the copy
-            roles.discard(VARIANCE)
-        if roles:
-            damage.saw_values(damage.finite_step, step)
-            if roles == {VARIANCE}:
-                return Verdict.BAD_BUFFERS
-            return Verdict.NOT_FINITE
-        # If it happens twice in a row, the program replaces these values in each step before it uses them.
-        if not copied.finite and self._last_verdict is not Verdict.RETAKE:
-            return Verdict.RETAKE
-        if has_bad_state:
-            self._checks_state = False  # it is accepted, or belongs to no parameter
-        return Verdict.GOOD
-
     # -- readings that have arrived
 
     def _saw_loss(self, steps: int, loss: float) -> None:
@@ -240,12 +163,11 @@ class NumberWatch:
     def _saw_update(self, step: int, made: int, rate: float, is_new: bool, update: float) -> None:
         numbers = StepNumbers(step=step, loss=self._loss, update=update, rate=rate)
         self._loss = None
-        self._has_bad_sample = math.isnan(update)
-        if self._has_bad_sample:
+        self.validator.record_update(step, update)
+        if math.isnan(update):
             self._damage.saw_values(step - 2, made)  # an optimizer may update copies of the parameters
         elif numbers.loss is not None and math.isfinite(numbers.loss) and math.isfinite(update):
             self._damage.saw_finite_step()
-        self._sizes.add(step, update)
         self._losses.count_bad_steps(numbers, is_new=is_new, warns=not self.trains_on)
         if is_new:
             has_blown_up = self._damage.first_bad_step == step and not self.only_reports

@@ -15,7 +15,8 @@ from lmres.adapters.capture.arriving import Guess
 from lmres.adapters.capture.copy import Copier, PendingCopy
 from lmres.adapters.capture.layout import Layout, equals, plan_layout
 from lmres.adapters.capture.state import CollectedState
-from lmres.adapters.numbers.watch import NumberWatch, Verdict
+from lmres.adapters.numbers.validation import Verdict
+from lmres.adapters.numbers.watch import NumberWatch
 from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.proof import ranks
 from lmres.adapters.proof.step_hashes import StepHashes
@@ -260,7 +261,7 @@ class SnapshotWriter:
             return False
         copied = capture.copy.finish()
         numbers = self._numbers
-        verdict = numbers.judge_snapshot(capture.step, copied, is_forced=is_forced)
+        verdict = numbers.validator.judge_snapshot(capture.step, copied, is_forced=is_forced)
         if not settle_all(capture.guesses) or capture.is_withdrawn or copied.torn or verdict is not Verdict.GOOD:
             self.vault.discard(capture.grant)
             if verdict not in (Verdict.GOOD, Verdict.RETAKE) and not capture.is_withdrawn:
