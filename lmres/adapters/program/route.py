@@ -19,12 +19,12 @@ import torch
 
 from lmres.adapters.interpose.tracing import OnEvent, Tracing
 from lmres.adapters.program.loop_end import Exit, LoopEnd
-from lmres.adapters.program.setup_loops import SetupLoops
+from lmres.adapters.program.setup_loops import SetupLoops, read_loop_variables
 from lmres.adapters.program.source import SourceLoop, Statement, Text, function_of
 from lmres.adapters.variables import frames
 from lmres.adapters.variables.bytecode import flow_of
 from lmres.adapters.variables.nodes import NUMBERS
-from lmres.adapters.variables.scopes import is_program, scope_of, setup_depth, stack
+from lmres.adapters.variables.scopes import is_program, setup_depth, stack
 
 MAX_PLACES = 1024
 NO_LOOP = "the steps are not made by a for or while loop"
@@ -337,13 +337,8 @@ class LoopWatch:
 
 def _left_by_loops(frame: FrameType) -> dict[str, object]:
     """Return the single numbers that the frame's running loops have assigned. No other value is kept alive."""
-    assigned = flow_of(frame.f_code).variables(frame.f_lasti)[0]
-    names = scope_of(frame).names
-    found: Mapping[str, Any] = (
-        frames.variables(frame, assigned) if names is None else {name: names.get(name) for name in assigned}
-    )
     return {
         name: value if type(value) in NUMBERS else value.data
-        for name, value in found.items()
+        for name, value in read_loop_variables(frame).items()
         if type(value) in NUMBERS or (type(value) is torch.Tensor and not value.dim() and value._base is None)
     }

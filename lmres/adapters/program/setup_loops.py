@@ -16,9 +16,10 @@ import ast
 import functools
 import sys
 import weakref
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from types import FrameType, ModuleType
+from typing import Any
 
 from lmres.adapters.program.source import function_of
 from lmres.adapters.proof import ranks
@@ -172,14 +173,18 @@ def _runs_loop(frame: FrameType) -> bool:
     return bool(function_of(frame).running(frame))
 
 
-def _loop_variables(frame: FrameType) -> dict[str, object]:
-    """Return something comparable for each variable that the frame's loops assign, without keeping objects alive."""
+def read_loop_variables(frame: FrameType) -> Mapping[str, Any]:
+    """Return the current value of each variable that the frame's running loops assign."""
     assigned = flow_of(frame.f_code).variables(frame.f_lasti)[0]
     names = scope_of(frame).names
     if names is None:
-        values = frames.variables(frame, assigned)
-    else:
-        values = {name: names.get(name) for name in assigned}
+        return frames.variables(frame, assigned)
+    return {name: names.get(name) for name in assigned}
+
+
+def _loop_variables(frame: FrameType) -> dict[str, object]:
+    """Return something comparable for each variable that the frame's loops assign, without keeping objects alive."""
+    values = read_loop_variables(frame)
     return {name: value if type(value) in ATOMS else id(value) for name, value in values.items()}
 
 

@@ -28,6 +28,7 @@ from weakref import WeakKeyDictionary
 import msgspec
 import torch
 
+from lmres.adapters.runtime.device_waits import is_in_backward
 from lmres.quorum.collectives import program_group
 from lmres.quorum.collectives.gloo import GlooGroup
 from lmres.quorum.collectives.replicas import Replicas
@@ -118,7 +119,7 @@ class DesyncWatch:
         """Compare the positions if the wait for other replicas is long. Call it again and again during that wait."""
         replicas = self._replicas
         now_s = time.monotonic()
-        is_program = threading.current_thread() is threading.main_thread() or program_group.in_backward()
+        is_program = threading.current_thread() is threading.main_thread() or is_in_backward()
         if not is_program or len(replicas.slots) < 2:
             return
         place = replicas.epoch, [(units.begun, units.finished) for units in replicas.units]

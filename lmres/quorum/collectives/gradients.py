@@ -25,9 +25,10 @@ from torch.distributed import distributed_c10d
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from lmres.adapters.runtime.device_waits import is_in_backward
 from lmres.quorum.collectives.device import restorer
 from lmres.quorum.collectives.gloo import GlooGroup
-from lmres.quorum.collectives.program_group import ProgramGroup, in_backward
+from lmres.quorum.collectives.program_group import ProgramGroup
 from lmres.quorum.collectives.reductions import Reduction, Reductions, local_part
 from lmres.quorum.collectives.works import LaterWork
 
@@ -65,7 +66,7 @@ class GradientGroup(ProgramGroup):
     def allreduce(self, tensors: list[torch.Tensor], opts: dist.AllreduceOptions = None) -> Work:
         is_ordinary = not self._elements or self.ddp._comm_hooks or self.replicas.rules.trains_alone
         # Once ``join()`` has been used, a rank without data answers each bucket by itself.
-        if not in_backward() or is_ordinary or self.ddp._join_config.enable:
+        if not is_in_backward() or is_ordinary or self.ddp._join_config.enable:
             return super().allreduce(tensors, opts)
         if self.ddp.static_graph and self._first_backward < 0:
             self._first_backward = torch._C._current_graph_task_id()
@@ -100,7 +101,7 @@ class GradientGroup(ProgramGroup):
         self._kept_weight = self._last_weight
 
     def _weight(self, group: GlooGroup, tensor: torch.Tensor) -> float:
-        if in_backward() and self.ddp._join_config.enable and not self.ddp._divide_by_initial_world_size:
+        if is_in_backward() and self.ddp._join_config.enable and not self.ddp._divide_by_initial_world_size:
             return self._kept_weight
         self._last_weight = super()._weight(group, tensor)
         return self._last_weight

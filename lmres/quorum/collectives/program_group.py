@@ -35,6 +35,7 @@ from torch._C._distributed_c10d import Work
 
 from lmres.adapters.capture.tensors import as_bytes, bytes_of
 from lmres.adapters.runtime.any_source import may_come_from_any
+from lmres.adapters.runtime.device_waits import is_in_backward
 from lmres.errors import ProgramError
 from lmres.quorum.collectives.device import DeviceGroup, HostCopy, overwrite, writable
 from lmres.quorum.collectives.gloo import GlooGroup, reducing
@@ -59,8 +60,7 @@ MAX_OBJECT_BYTES = 1 << 24
 """For pickled objects, such as a list of files. torch sends them as bytes."""
 
 
-def in_backward() -> bool:
-    return bool(torch._C._current_graph_task_id() != -1)
+in_backward = is_in_backward
 
 
 class FirstResults:
@@ -225,7 +225,7 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
                 with writable(tensor) as memory:
                     memory.div_(self.size())
             return done(tensors)
-        if self.replicas.rules.trains_alone and in_backward():
+        if self.replicas.rules.trains_alone and is_in_backward():
             self._in_replica("allreduce", tensors, opts)
             for tensor in tensors:
                 with writable(tensor) as memory:
@@ -371,7 +371,7 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
     def _weight(self, group: GlooGroup, tensor: torch.Tensor) -> float:
         """Return how often this member counts in a sum. Sums within a backward are means of gradients: there all
         members count alike."""
-        if in_backward() and (tensor.is_floating_point() or tensor.is_complex()):
+        if is_in_backward() and (tensor.is_floating_point() or tensor.is_complex()):
             return self._slots / group.size
         return max(1, self._players().count(group.rank))  # with the API, most members have no slot to play
 
