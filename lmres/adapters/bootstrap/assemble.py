@@ -23,6 +23,7 @@ from lmres.adapters.runtime import agent_link, graphs
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.snapshots.checkpointer import Checkpointer
 from lmres.adapters.snapshots.contents import ProgramContents
+from lmres.adapters.snapshots.handlers import HandlerChanges
 from lmres.adapters.snapshots.own_checkpoint import OwnCheckpoints
 from lmres.adapters.snapshots.pause import PAUSE_ROUNDS
 from lmres.adapters.snapshots.training_end import TrainingEnd
@@ -89,11 +90,24 @@ def build(
     *,
     on_failure: Callable[[Failure], None],
     on_aside: Callable[[], None] | None = None,
+    before_bad_end: Callable[[], None] = lambda: None,
 ) -> Attachment:
-    """Install everything. ``restored`` is the state that the vault gave for this worker start.
+    """Create and connect the components that protect this worker, and install their patches.
 
-    ``on_failure`` gets why the resume has failed, and ends the process. With ``on_aside``, protection ends after the
-    first step after the restore, and it is called. Raises StateError and ReshardRefused."""
+    Args:
+        settings: How this worker takes snapshots, and from which step it resumes.
+        vault: The connection to this node's vault.
+        restored: The snapshot to resume from, or None to start from the beginning.
+        report: Sends status messages to the agent.
+        on_step: Called with the number of each completed step.
+        on_failure: Called with the reason if the resume fails. It must end the process.
+        on_aside: If given, protection ends after the first step that follows the restore, and this is called.
+        before_bad_end: Called before a numerical fault ends this worker.
+
+    Raises:
+        StateError: The snapshot is damaged.
+        ReshardRefused: The snapshot cannot be resharded for this world size.
+    """
     builtin.register()
 
     def stepped(step: int) -> None:
@@ -116,16 +130,23 @@ def build(
     tensorboard.install(engine)
     Trackers(engine)
     contents = ProgramContents(engine, Passes(engine), rng.pack(rng.get_rng()))
-    saves = OwnCheckpoints(engine, report, settings.job_began_s)
+    tracks_inputs = settings.check_identity and (ranks.own() == 0 or settings.is_of_replica)
+    on_load = contents.inputs.note_load if tracks_inputs else None
+    saves = OwnCheckpoints(engine, report, settings.job_began_s, on_load=on_load)
     hashes = StepHashes(vault.step_hashes)
-    if settings.check_identity and (ranks.own() == 0 or settings.is_of_replica):
+    if tracks_inputs:
         contents.inputs.watch()
-        saves.before_each_load.append(contents.inputs.note_load)
     proof = ResumeProof(engine, hashes, settings, report, on_failure)
-    checkpointer = Checkpointer(engine, settings, vault, report, contents, saves, hashes, proof)
-    engine.protect_with(checkpointer)
     session = agent_link.current()
-    end = TrainingEnd(engine, checkpointer, contents, report, session.signals if session else None)
+    signals = session.signals if session else None
+    handlers = HandlerChanges(engine, contents, signals)
+    checkpointer = Checkpointer(
+        engine, settings, vault, report, contents, saves, hashes, proof, handlers, before_bad_end=before_bad_end
+    )
+    engine.protect_with(checkpointer)
+    if signals is not None:
+        signals.register_program(handlers)
+    end = TrainingEnd(engine, checkpointer, contents, report, signals, handlers)
     engine.end_with(end)
     attachment = Attachment(engine, checkpointer, contents, saves, hashes, proof, end)
     if restored is not None:

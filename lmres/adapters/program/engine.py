@@ -119,7 +119,9 @@ class Replica(Protocol):
 class Ending(Protocol):
     """Is told of each training forward, and of the ends of the loops: ``training_end.TrainingEnd``."""
 
-    refusal: Callable[[], None] | None
+    def set_empty_loop_callback(self, callback: Callable[[], None]) -> None: ...
+
+    def notify_empty_loop(self) -> None: ...
 
     def at_forward(self, frame: FrameType) -> None: ...
 

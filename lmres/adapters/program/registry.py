@@ -28,8 +28,11 @@ class WeakRegistry:
         self._numbers: dict[int, int] = {}
         self._found: dict[int, weakref.ref[Any]] = {}
         self._used: dict[int, int] = {}
-        self.on_drop: Callable[[], None] | None = None
-        """Called when the program has dropped an object, perhaps in another thread."""
+        self._on_drop: Callable[[], None] | None = None
+
+    def set_drop_callback(self, on_drop: Callable[[], None] | None) -> None:
+        """Call ``on_drop``, from any thread, when an object is garbage collected. None removes the callback."""
+        self._on_drop = on_drop
 
     def use(self, thing: object, step: int) -> int:
         """Return the object's number, a new one for a new object, and note the step of its use."""
@@ -55,8 +58,8 @@ class WeakRegistry:
         self._numbers.pop(key, None)
         self._found.pop(number, None)
         self._used.pop(number, None)
-        if self.on_drop is not None:
-            self.on_drop()
+        if self._on_drop is not None:
+            self._on_drop()
 
     def __contains__(self, thing: object) -> bool:
         return id(thing) in self._numbers
@@ -108,7 +111,8 @@ class ProgramObjects:
 
     def report_drops(self, on_drop: Callable[[], None] | None) -> None:
         """Call this function when the program has dropped a model or an optimizer. None ends that."""
-        self.roots.on_drop = self.optimizers.on_drop = on_drop
+        self.roots.set_drop_callback(on_drop)
+        self.optimizers.set_drop_callback(on_drop)
 
     def modules(self) -> list[torch.nn.Module]:
         return [module for root in self.roots for _, module in walk(root)]

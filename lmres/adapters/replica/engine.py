@@ -47,6 +47,9 @@ class ReplicaEngine:
         encoded: Its ``ResumeSettings``, None if no snapshots are kept.
         rank: Its place within its replica.
         adapter: The user's own one for a framework.
+        session: The connection to the agent.
+        counter: Publishes the completed steps.
+        before_bad_end: Called before a numerical fault ends this worker.
 
     Attributes:
         ours: Code within this context does not count as the program's.
@@ -56,7 +59,14 @@ class ReplicaEngine:
     """
 
     def __init__(
-        self, encoded: str | None, rank: int, adapter: str | None, session: WorkerSession, counter: StepCounter
+        self,
+        encoded: str | None,
+        rank: int,
+        adapter: str | None,
+        session: WorkerSession,
+        counter: StepCounter,
+        *,
+        before_bad_end: Callable[[], None] = lambda: None,
     ) -> None:
         self._session = session
         self._counter = counter
@@ -77,7 +87,9 @@ class ReplicaEngine:
         self._settings = replace(settings, adapter=adapter)
         # A state is given at the head of the loop, also if the program could start its loop at a step by itself.
         settings = replace(self._settings, resume="auto")
-        self._parts = build(settings, vault, None, self.report, self._stepped, on_failure=self._fail)
+        self._parts = build(
+            settings, vault, None, self.report, self._stepped, on_failure=self._fail, before_bad_end=before_bad_end
+        )
         session.protect_with(self._parts)
         self._parts.end.has_vault = not isinstance(vault, NoVault)
         self._parts.proof.judge_alone()
@@ -169,9 +181,6 @@ class ReplicaEngine:
     def check_numbers(self) -> None:
         """End this worker if bad numbers have damaged its parameters."""
         self._parts.checkpointer.check_numbers()
-
-    def call_before_bad_end(self, call: Callable[[], None]) -> None:
-        self._parts.checkpointer.before_bad_end = call
 
     def end_protection(self, reason: str) -> None:
         """Take no more snapshots, and report why."""

@@ -102,13 +102,10 @@ class OwnVariables:
         self._due_s = 0.0
         self._is_written = threading.Event()
         self._is_written.set()
-        before = parts.saves.on_save
+        parts.saves.register_training_save_hook(self._on_save)
 
-        def on_save() -> None:
-            self._has_saved = True
-            before()
-
-        parts.saves.on_save = on_save
+    def _on_save(self) -> None:
+        self._has_saved = True
 
     def at_boundary(self, step: int, frame: FrameType) -> None:
         """Write the variables if that is due. While the store does not answer, training goes on."""

@@ -182,11 +182,11 @@ class Resumer:
         if not (route.running and self._moves and captured.has_graph):  # else the ranks meet at the end of the set-up
             self._await_shared_part()
         self._seeker: Seeker = Seeker(route, self, sandbox, unread, is_loose=is_loose, after_refusal=self._mend)
-        own.before_save.append(sandbox.before_save)
+        own.register_save_hook(sandbox.before_save)
         contents.passes.report_errors(functools.partial(hashes.lessons.keep, other_data=True))
         needs_loaded_values = settings.is_new_job and settings.check_identity
         if not settings.failures and not needs_loaded_values:  # a late read may have been the failure
-            own.before_save.append(lambda _: unread.read_all())
+            own.register_save_hook(lambda _: unread.read_all())
             unread.install()
         with attempt.part("the program's loop"):
             attempt.writer_class.prepare(self._attempt, self._seeker, moves=self._moves)
@@ -358,8 +358,8 @@ class Resumer:
             state = self._seeking
             had_no_round = state.writer is not None and not state.writer.written and not state.steps
             if had_no_round and self._leave_if_ahead(1):
-                if self._engine.ending is not None and self._engine.ending.refusal is not None:
-                    self._engine.ending.refusal()
+                if self._engine.ending is not None:
+                    self._engine.ending.notify_empty_loop()
             elif state.attempt.captured.route.exit and not self._moves:  # its loop had no round left
                 self._arrive(stack(sys._getframe())[-1], None)
             else:
@@ -499,7 +499,7 @@ class Resumer:
                 f"the run has finished at step {self._step}, and this job would make no step with its other data or"
                 f" settings: {sentence(changed)}"
             )
-            self._engine.ending.refusal = functools.partial(self._fail, error)
+            self._engine.ending.set_empty_loop_callback(functools.partial(self._fail, error))
 
     def _step_of_own_checkpoint(self, writer: VariableWriter | None, fresh: Walk) -> int:
         """Return the step of the checkpoint that the program has loaded, and tell the other ranks. It is at least 1 if

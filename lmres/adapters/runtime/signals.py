@@ -73,13 +73,10 @@ class _Holder:
 
 
 class Signals:
-    """Holds back and reports the signals of one worker. Create it in the main thread.
-
-    ``program``: set if its state is captured.
-    """
+    """Holds back and reports the signals of one worker. Create it in the main thread."""
 
     def __init__(self, session: WorkerSession) -> None:
-        self.program: Program | None = None
+        self._program: Program | None = None
         self.has_trained = False
         """The loop has reached its end. A user signal whose handler returns then interrupts nothing."""
         self._session = session
@@ -112,6 +109,10 @@ class Signals:
         threading.Thread(target=self._watch, name="lmres-signals", daemon=True).start()
         os.register_at_fork(after_in_child=self._leave_child)
         atexit.register(self._report_wakeups)
+
+    def register_program(self, program: Program) -> None:
+        """Start deferring signals for a program whose state is captured. Until then, signals are only reported."""
+        self._program = program
 
     @property
     def is_interrupted(self) -> bool:
@@ -161,7 +162,7 @@ class Signals:
         self._steps_since_word = self._steps_since_word + 1 if self._word(DELIVERY_AT) != self._cleared_word else 0
         if self._steps_since_word > FORGOTTEN_AFTER:
             self._cleared_word = self._word(DELIVERY_AT)
-        if self.program is None or not self.program.is_protected:
+        if self._program is None or not self._program.is_protected:
             if self.is_long_ago:
                 self.forget()
         elif threading.current_thread() is threading.main_thread() and self._session.attached:
@@ -179,14 +180,14 @@ class Signals:
 
     def at_forward(self, frame: FrameType) -> None:
         word = self._word(DELIVERY_AT)
-        if word != self._noted_word and self.program is not None:
+        if word != self._noted_word and self._program is not None:
             self._noted_word = word
-            self.program.note_signal(frame)
+            self._program.note_signal(frame)
         if self._held and word != self._held_word:
             self.deliver(frame)
 
     def receive(self, number: int, action: Action, frame: FrameType | None) -> None:
-        is_training = self.program is not None and self.program.is_training and not self._session.crashing
+        is_training = self._program is not None and self._program.is_training and not self._session.crashing
         is_held = is_training and not self._is_stopped
         if not self._held:
             self._held_s, self._held_word, self._is_due = time.monotonic(), self._word(DELIVERY_AT), False
@@ -215,16 +216,16 @@ class Signals:
             if not self._has_handled_stop:  # else that handler has its time, and the agent kills
                 _set_in_libc(number, signal.SIG_DFL)
                 os.kill(os.getpid(), number)
-        elif self._is_stopped or self.program is None:
+        elif self._is_stopped or self._program is None:
             self._has_handled_stop = self._is_stopped
             action(number, frame)
         else:
-            self.program.run_handler(lambda: action(number, frame), frame)
+            self._program.run_handler(lambda: action(number, frame), frame)
             if self.has_trained and self._got <= set(USER_SIGNALS):
                 self.forget()
 
     def _leave_child(self) -> None:
-        self.program = None
+        self._program = None
         self._held = {}
         atexit.unregister(self._report_wakeups)
         if (descriptor := signal.set_wakeup_fd(-1)) != self._write:

@@ -30,6 +30,7 @@ from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.snapshots.background import BackgroundWork
 from lmres.adapters.snapshots.contents import Gradients, ProgramContents
 from lmres.adapters.snapshots.divergence import Divergence
+from lmres.adapters.snapshots.handlers import HandlerChanges
 from lmres.adapters.snapshots.identity import IDENTITY, describe_setup
 from lmres.adapters.snapshots.own_checkpoint import OwnCheckpoints, step_of_optimizers
 from lmres.adapters.snapshots.pause import CanNotSave, WorkerPause
@@ -61,6 +62,18 @@ class Checkpointer(ReleasedCheckpointer):
     No method raises into the program. If the vault is away, a snapshot is lost. After an error in a capture or in a
     measurement, snapshots are retried with a backoff. An error in the bookkeeping on which later snapshots depend ends
     protection.
+
+    Args:
+        engine: Tracks the program's objects and steps.
+        settings: How this worker takes snapshots.
+        vault: The connection to this node's vault.
+        report: Sends status messages to the agent.
+        contents: Collects the program's variables for a snapshot.
+        own: Reports when the program saves or loads a user checkpoint.
+        hashes: The log of per-step hashes against which a resume is verified.
+        proof: Verifies the steps that are repeated after a resume.
+        handlers: Keeps the changes made by the program's signal handlers out of snapshots.
+        before_bad_end: Called before a numerical fault ends this worker.
     """
 
     def __init__(
@@ -73,15 +86,16 @@ class Checkpointer(ReleasedCheckpointer):
         own: OwnCheckpoints,
         hashes: StepHashes,
         proof: ResumeProof,
+        handlers: HandlerChanges,
+        *,
+        before_bad_end: Callable[[], None],
     ) -> None:
         self.is_at_forwards = settings.resume == "env"
         """Capture at forwards and not at heads, since the program starts its loop at the step by itself."""
         self.states = contents.added
         """The objects that the program has added, by name."""
-        self.objection: Callable[[FrameType], str] = lambda frame: ""
-        """Returns why the state at a boundary must not be captured."""
-        self.before_bad_end: Callable[[], None] = lambda: None
-        """Called before bad numbers end this worker."""
+        self._handlers = handlers
+        self._before_bad_end = before_bad_end
         self._engine = engine
         self._report = report
         self._contents = contents
@@ -111,13 +125,15 @@ class Checkpointer(ReleasedCheckpointer):
         self._background = BackgroundWork()
         self._unstarted = own if settings.steps_made else None
         """Until the first forward, if an earlier process has made steps that the program's checkpoint may have."""
-        self._trial_guesses: list[Guess] | None = None
-        """None until the first boundary, and empty once the device has confirmed or corrected them."""
+        self._is_trial_due = True
+        """True until the first step boundary, where ``_try_guesses`` collects the state once without capturing it."""
+        self._trial_guesses: list[Guess] = []
+        """The guesses of that trial, until the device has confirmed or corrected them."""
         self._objected = ""
         self._unsought = ""
-        own.on_save = self._after_own_save
-        own.before_save.append(self._background.note_save)
-        own.before_save.append(self._before_own_save)
+        own.register_training_save_hook(self._after_own_save)
+        own.register_save_hook(self._background.note_save)
+        own.register_save_hook(self._before_own_save)
 
     @property
     def saved_step(self) -> int:
@@ -200,12 +216,12 @@ class Checkpointer(ReleasedCheckpointer):
             return
         if not self._contents.set_up:
             self._guarded(lambda: self._end_set_up(moment[0]))
-        if self._trial_guesses != []:
+        if self._is_trial_due or self._trial_guesses:
             self._guarded(lambda: self._try_guesses(moment), _Activity.SNAPSHOTS)
         urgency = self._urgency(step, state)
         is_pause_asked = self._pause.is_asked(step)
         if urgency is not Urgency.NONE or is_pause_asked:
-            self._objected = self.objection(moment[0]) or self._background.objection()
+            self._objected = self._handlers.objection(moment[0]) or self._background.objection()
         if self._pause.is_beyond() or (self._proof.is_proving and not schedule.is_forced(step)):
             schedule.left_out(step)
         elif urgency is not Urgency.NONE and not self._objected:
@@ -302,7 +318,7 @@ class Checkpointer(ReleasedCheckpointer):
         if self.is_at_forwards:
             return False
         is_due = self._urgency(step, self._writer.state) is not Urgency.NONE
-        return is_due or self._pause.is_asked(step) or self._trial_guesses is None
+        return is_due or self._pause.is_asked(step) or self._is_trial_due
 
     # -- the engine's other reports ------------------------------------------------------------------------------------
 
@@ -327,7 +343,7 @@ class Checkpointer(ReleasedCheckpointer):
         self._guarded(work, _Activity.NUMBERS)
         found = self.numbers.take_found()
         if found is not None:
-            self._guarded(self.before_bad_end)
+            self._guarded(self._before_bad_end)
             self._report.end_for(found)
 
     def forget(self) -> None:
@@ -458,7 +474,9 @@ class Checkpointer(ReleasedCheckpointer):
             is_unsized = self._writer.state is WriterState.UNSIZED
             is_measured = is_unsized and guesses is not None and not torch.cuda.is_initialized()
             are_spent = moment[1] is None and self._gradients.are_spent(if_unknown=is_measured)
-            state = contents.state(moment, guesses, process_id=self._hashes.process, unsought=unsought)
+            state = contents.state(
+                moment, guesses, edit_graph=self._handlers.hide, process_id=self._hashes.process, unsought=unsought
+            )
             snapshot = self._collector.collect(state, guesses, are_spent=are_spent)
         unsought = unsought or (contents.hidden and f"{contents.hidden} changes and cannot be seen into")
         if unsought != self._unsought:
@@ -479,8 +497,8 @@ class Checkpointer(ReleasedCheckpointer):
 
     def _try_guesses(self, moment: Moment) -> None:
         """Try the guesses once before memory is requested: a wrong one would cost a capture, and larger memory."""
-        if self._trial_guesses is None:
-            self._trial_guesses = []
+        if self._is_trial_due:
+            self._is_trial_due = False
             if torch.cuda.is_initialized():
                 self._writer.copier.prepare_for(self.snapshot(moment, self._trial_guesses))
         if all(guess.is_there for guess in self._trial_guesses):

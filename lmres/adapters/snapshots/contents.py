@@ -84,8 +84,6 @@ class ProgramContents:
         self.set_up = SetUpNotes()
         self.hidden = ""
         """What the last snapshot holds that changes and cannot be restored."""
-        self.edit: Callable[[Walk], None] = lambda found: None
-        """Called with each walk that is captured."""
         self._engine = engine
         self._first_graph = b""
         self._epoch_began = 0
@@ -190,8 +188,24 @@ class ProgramContents:
                 stack.enter_context(framework_of(root).shown(root))
             yield
 
-    def state(self, moment: Moment, guesses: list[Guess] | None, *, process_id: int, unsought: str) -> TrainingState:
-        """Return the training state for a snapshot. ``guesses``: see ``Collector``. The others go into its notes."""
+    def state(
+        self,
+        moment: Moment,
+        guesses: list[Guess] | None,
+        *,
+        edit_graph: Callable[[Walk], None],
+        process_id: int,
+        unsought: str,
+    ) -> TrainingState:
+        """Return the training state for a snapshot.
+
+        Args:
+            moment: The program's current frame, and the forward's arguments if the capture is at a forward.
+            guesses: See ``Collector.collect``.
+            edit_graph: Modifies the object graph in place before it is encoded.
+            process_id: Identifies this process in the log of step hashes.
+            unsought: Why the position in the training loop cannot be restored, or an empty string.
+        """
         frame, arguments = moment
         engine = self._engine
         objects = self._engine.objects
@@ -199,7 +213,7 @@ class ProgramContents:
         is_in_loop = bool(route.running)
         self._follow_setup_loops()
         found = self.walk(scopes(frame) | self.beside() | {LEFT: left, ARGUMENTS: arguments}, guesses)
-        self.edit(found)
+        edit_graph(found)
         taken = self.sources.taken(found)
         graph = nodes.encode(found.graph)
         route = route if arguments is None else Route((), route.ended)

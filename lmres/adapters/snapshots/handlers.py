@@ -10,7 +10,7 @@ from types import FrameType
 from typing import Any
 
 from lmres.adapters.program.engine import ProgramEngine
-from lmres.adapters.runtime.signals import FORGOTTEN_AFTER
+from lmres.adapters.runtime.signals import FORGOTTEN_AFTER, Signals
 from lmres.adapters.snapshots.contents import ProgramContents
 from lmres.adapters.snapshots.exit_flags import ExitFlags
 from lmres.adapters.variables.frames import MISSING
@@ -28,15 +28,15 @@ _UNREADABLE = "its variables cannot be read"
 class HandlerChanges:
     """Knows what the program's signal handlers have changed. It is the ``Program`` of ``runtime.signals``."""
 
-    def __init__(self, engine: ProgramEngine, contents: ProgramContents) -> None:
+    def __init__(self, engine: ProgramEngine, contents: ProgramContents, signals: Signals | None) -> None:
         self._engine = engine
         self._contents = contents
+        self._signals = signals
+        """None if the worker has no agent."""
         self._changes: dict[tuple[int, str], dict[object, tuple[object, object]]] = {}
         """By object and place, the values before and after."""
         self._flags: ExitFlags | None = None
         """As they were before a signal, while that may still change one."""
-        self.unseen_signal: Callable[[], str] = str
-        """See ``Signals.unseen``."""
         self._signalled_at = 0
         self._told = ""
 
@@ -77,7 +77,7 @@ class HandlerChanges:
         why = ""
         if name := self.changed_flag(frame):
             why = f"'{name}' has changed after a signal, and can end the loop"
-        elif name := self.unseen_signal():
+        elif self._signals is not None and (name := self._signals.unseen):
             why = f"the handler of {name} has run before lmres could watch it, and what it has changed can end the loop"
         if why and why != self._told:
             self._told = why

@@ -31,22 +31,38 @@ class OwnCheckpoints:
     ``before_load``: the program's plain variables at the first load of its set-up; None if it has made none.
 
     The agent learns the paths, for ``own_checkpoints.move_torn`` and to know the cost of a start without a snapshot.
+
+    Args:
+        engine: Tells which phase the program is in.
+        report: Sends the paths to the agent.
+        job_began_s: When this job started, to recognize the files that it has written.
+        on_load: Called before each load with its path, or with an empty string if the path is unknown.
     """
 
-    def __init__(self, engine: Position, report: Reporter, job_began_s: float) -> None:
+    def __init__(
+        self, engine: Position, report: Reporter, job_began_s: float, *, on_load: Callable[[str], None] | None
+    ) -> None:
         self.before_load: set[tuple[str, object]] | None = None
-        self.on_save: Callable[[], None] = lambda: None
-        self.before_each_load: list[Callable[[str], None]] = []
-        """Called with the path of each load, or an empty string if it has none."""
-        self.before_save: list[Callable[[bool], None]] = []
-        """Called for each save, in any phase and thread, with whether it goes on in the background.
-        ``on_save`` is only for those of the training."""
+        self._on_load = on_load
+        self._save_hooks: list[Callable[[bool], None]] = []
+        self._training_save_hooks: list[Callable[[], None]] = []
         self._engine = engine
         self._report = report
         self._job_began_s = job_began_s
         for name in checkpoints.OPENERS:
             patches.wrap(table.FILES, torch.serialization, name, self._noticing)
         checkpoints.around_each(self._noticing, "the program's own checkpoints are not noticed")
+
+    def register_save_hook(self, hook: Callable[[bool], None]) -> None:
+        """Call ``hook`` before every save, in any phase and thread, with whether the save runs in the background."""
+        self._save_hooks.append(hook)
+
+    def register_training_save_hook(self, hook: Callable[[], None]) -> None:
+        """Call ``hook`` before each save that the program's training thread makes once training has begun.
+
+        These hooks run after those of ``register_save_hook``, the most recently registered one first.
+        """
+        self._training_save_hooks.insert(0, hook)
 
     def assume_load(self) -> None:
         """Count the set-up as one that has loaded a checkpoint, since another rank has."""
@@ -66,8 +82,8 @@ class OwnCheckpoints:
         return call
 
     def _loading(self, path: str) -> None:
-        for listener in self.before_each_load:
-            listener(path)
+        if self._on_load is not None:
+            self._on_load(path)
         if self._engine.phase == "setup" and self.before_load is None:
             running = scopes(sys._getframe()).values() if self._engine.resume_step else ()
             found = [each for scope in running for each in scope.variables().items()]
@@ -80,10 +96,11 @@ class OwnCheckpoints:
             self._report.loads(path, written_s if written_s >= self._job_began_s else 0.0)
 
     def _saving(self, path: str, *, is_async: bool) -> None:
-        for each in self.before_save:
-            each(is_async or not training_thread.is_current())
+        for hook in self._save_hooks:
+            hook(is_async or not training_thread.is_current())
         if self._engine.phase == "live" and self._engine.outside():
-            self.on_save()
+            for training_hook in self._training_save_hooks:
+                training_hook()
         if path and self._engine.phase != "seek":
             self._report.saves(path)
 

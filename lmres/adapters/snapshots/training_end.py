@@ -23,7 +23,13 @@ from lmres.adapters.snapshots.self_stop import STOP, Causes, Stop
 class TrainingEnd:
     """Forces a snapshot of the last step when the program leaves its loop, unless a signal has ended that.
 
-    ``signals``: None without an agent. ``refusal`` is called if the loop ends without a step in this process.
+    Args:
+        engine: Tracks the program's loops and steps.
+        checkpointer: Takes the last snapshot.
+        contents: Reads the program's variables, to find out why a loop has ended.
+        report: Sends status messages to the agent.
+        signals: The signals that this worker has received, or None if it has no agent.
+        handlers: Tracks the variables that the program's signal handlers have changed.
     """
 
     def __init__(
@@ -33,8 +39,8 @@ class TrainingEnd:
         contents: ProgramContents,
         report: Reporter,
         signals: Signals | None,
+        handlers: HandlerChanges,
     ) -> None:
-        self.refusal: Callable[[], None] | None = None
         self.has_vault = True
         self.has_failed = False
         """Whether the program has raised an exception that it did not catch."""
@@ -42,15 +48,20 @@ class TrainingEnd:
         self._checkpointer = checkpointer
         self._report = report
         self._signals = signals
-        self._handlers = HandlerChanges(engine, contents)
+        self._handlers = handlers
+        self._on_empty_loop: Callable[[], None] | None = None
         self._causes = Causes(contents)
         self._captured_at = -1
         """The step at which the end of an inner loop was captured."""
-        contents.edit = self._handlers.hide
-        checkpointer.objection = self._handlers.objection
-        if signals is not None:
-            signals.program = self._handlers
-            self._handlers.unseen_signal = lambda: signals.unseen
+
+    def set_empty_loop_callback(self, callback: Callable[[], None]) -> None:
+        """Call ``callback`` if the training loop ends before this process has made a step."""
+        self._on_empty_loop = callback
+
+    def notify_empty_loop(self) -> None:
+        """Handle a training loop that has ended before this process has made a step."""
+        if self._on_empty_loop is not None:
+            self._on_empty_loop()
 
     def at_forward(self, frame: FrameType) -> None:
         if self._signals is not None:
@@ -81,8 +92,8 @@ class TrainingEnd:
                 signals.report_interruption()
                 return
             signals.forget()
-        if is_idle and self.refusal is not None:
-            self.refusal()
+        if is_idle:
+            self.notify_empty_loop()
         if is_idle and self.has_vault:
             self._report.loop_ended(step, is_stopped=Stop.of(engine.learned, step).cause == "clock")
         elif self._captured_at != step:

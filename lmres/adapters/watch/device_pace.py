@@ -53,7 +53,7 @@ class DevicePacer:
         timeline = self._timeline
         if not self._is_listening:
             self._is_listening = True
-            timeline.listeners.append(self._completed)
+            timeline.add_listener(self._completed)
             self._mark_stream_waits()
         step = COUNTERS.unpack_from(self._page, COUNTERS_AT)[0]
         timeline.open(MARK, tag=_Change(_WORK[code], waited_ns, step, timeline.dropped))

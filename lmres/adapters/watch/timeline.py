@@ -81,8 +81,6 @@ class DeviceTimeline:
         self.waiters: set[int] = set()
         """The threads whose waits get spans. Other threads wait for what the host does, such as a checkpoint."""
         self._reader = _SpanReader(page, on_started)
-        self.listeners = self._reader.listeners
-        """The poller calls these with each completed span, in the host's order."""
         self.dropped = 0
         self._page = page
         self._device = 0
@@ -94,6 +92,10 @@ class DeviceTimeline:
         self._over = threading.Event()
         self._in_graph = False
         self._graph_waits = False
+
+    def add_listener(self, listener: Callable[[DeviceSpan], None]) -> None:
+        """Call ``listener`` from the polling thread with each completed span, in the order of their launch."""
+        self._reader.listeners.append(listener)
 
     # -- the program's threads ----------------------------------------------------------------------------------------
 

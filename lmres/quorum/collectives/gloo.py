@@ -59,6 +59,12 @@ on_wait: Callable[[], None] | None = None
 """Called now and then while a collective waits for other replicas, so that this process does not seem to hang."""
 
 
+def set_wait_callback(callback: Callable[[], None]) -> None:
+    """Set ``on_wait`` for all process groups of this process, replacing any earlier callback."""
+    global on_wait
+    on_wait = callback
+
+
 def as_wait(wait: Callable[..., _T], *args: object) -> _T:
     """Call a function that waits for other ranks. The agent does not take that time for work of this one."""
     session = agent_link.current()

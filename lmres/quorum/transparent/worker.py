@@ -58,9 +58,15 @@ def attach(text: str, state: str | None, session: WorkerSession, counter: StepCo
         session.mark_progress()
         desync.look()
 
-    gloo.on_wait = on_wait
-    engine = ReplicaEngine(state, replicas.rank, policy.adapter, session, counter)
-    engine.call_before_bad_end(functools.partial(_begin_again, replicas, records))
+    gloo.set_wait_callback(on_wait)
+    engine = ReplicaEngine(
+        state,
+        replicas.rank,
+        policy.adapter,
+        session,
+        counter,
+        before_bad_end=functools.partial(_begin_again, replicas, records),
+    )
     at_boundary = []
     averaged = None
     before_giving: list[Callable[[int], None]] = [lambda _: engine.check_numbers()]

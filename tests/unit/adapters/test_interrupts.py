@@ -17,7 +17,7 @@ def stop(number, frame):
 
 def raised_with(*, gets_frame):
     """Return what a held handler raises, as the interrupted code sees it."""
-    changes, frame = HandlerChanges(Mock(is_protected=False), Mock()), sys._getframe()
+    changes, frame = HandlerChanges(Mock(is_protected=False), Mock(), None), sys._getframe()
     with pytest.raises(TimeoutError) as caught:
         changes.run_handler(functools.partial(stop, signal.SIGUSR1, frame if gets_frame else None), frame)
     return caught.value
