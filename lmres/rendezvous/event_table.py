@@ -25,22 +25,22 @@ def _one_of(*names: str) -> str:
 
 COMMON_FIELDS = {
     "time": "Unix time in seconds",
-    "event": "its name",
-    "run_id": "the run",
-    "node_id": "the agent that writes the event",
-    "generation": "the number of the plan to which it belongs; 0 before the first one",
-    "replica": "only in quorum mode: the replica that a fault or a plan is about, else this agent's, if it has one",
-    "run_token": "only in quorum mode: a text that differs between jobs with the same id",
+    "event": "the event name",
+    "run_id": "the id of the run",
+    "node_id": "the node whose agent wrote the event",
+    "generation": "the generation that the event belongs to; 0 before the first plan",
+    "replica": "quorum mode only: the replica that the fault or plan concerns, otherwise this agent's replica, if any",
+    "run_token": "quorum mode only: a token that distinguishes jobs with the same run id",
 }
 _AGENT = {"address": "", "reason": ""}
 _REASON = {"reason": ""}
 _PROTECTION = {
-    "adapter": "what reports: `python`, `pytorch`, a framework or `manager` in a worker; `vault`, `agent`, `scout`,"
-    " `corruption`, `health` or `all`",
-    "parts": "what is meant, such as `checkpoint`, `hang`, `straggler`, `corruption` or a health check",
+    "adapter": "the reporting component: `python`, `pytorch`, a framework or `manager` in a worker; `vault`, `agent`,"
+    " `scout`, `corruption`, `health` or `all`",
+    "parts": "the affected features, such as `checkpoint`, `hang`, `straggler`, `corruption` or a health check",
     "reason": "",
-    "rank": "where it applies",
-    "step": "where it applies",
+    "rank": "if applicable",
+    "step": "if applicable",
 }
 _FAULT = {
     "failure_class": _one_of(*CLASSES),
@@ -49,141 +49,158 @@ _FAULT = {
     "evidence": "a list of objects, each with its `reporter`. Most have `weight`, `host`, `pid`, `exit_status`, `step`,"
     " `output` and `exception` (`type`, `message`, `last_lines`). After a hang or a desync there is one for each"
     " worker, with its progress and stack",
-    "detail": "one line for people",
+    "detail": "a one-line, human-readable summary",
     "trouble": "only for `bad_numbers`: `nonfinite`, `spike` or `shift`",
-    "reaction": "only for `bad_numbers`: `recover` if a plan follows, `report` if training goes on",
+    "reaction": "only for `bad_numbers`: `recover` if a recovery follows, `report` if training continues",
 }
 _PLAN = {
-    "plan_id": "the name of the plan",
-    "from_generation": "the generation that it ends",
-    "to_generation": "the generation that it starts",
+    "plan_id": "the id of the plan",
+    "from_generation": "the generation that the plan ends",
+    "to_generation": "the generation that the plan starts",
     "action": "`start`, `restart`, `replace`, `shrink` or `stop`",
-    "failure_class": "that of its fault; `none` if nothing has failed",
-    "verdict": "that of its fault",
-    "reason": "one line for people",
-    "active": "the node of each slot; in quorum mode those of all replicas, without empty slots",
+    "failure_class": "the class of the fault that caused the plan; `none` if nothing failed",
+    "verdict": "the verdict on the fault that caused the plan",
+    "reason": "a one-line, human-readable summary",
+    "active": "the node in each slot; in quorum mode this covers all replicas and omits empty slots",
     "standby": "a list of nodes",
     "quarantined": "a list of nodes",
-    "recovery_step": "the step that all ranks restore, 0 if none; in quorum mode that of the replicas that train on",
-    "recovery_origin": "tells apart states of the same step from different generations",
-    "recovery_source": "for each slot, where its state comes from",
-    "trust": "`verified` or `unverified`: whether the replicas agree on that state; `none` without a state",
-    "steps_made": "the steps that the run had completed; 0 if not known",
+    "recovery_step": "the step that all ranks restore, 0 if none; in quorum mode, the step of the replicas that keep"
+    " training",
+    "recovery_origin": "distinguishes snapshots of the same step from different generations",
+    "recovery_source": "for each slot, where its state is restored from",
+    "trust": "`verified` or `unverified`: whether the replicas agree on the restored state; `none` if nothing is"
+    " restored",
+    "steps_made": "the number of steps that the run had completed; 0 if unknown",
     "rehearsal": "whether the plan is a rehearsal",
-    "rollback": "whether the operator has asked for a rollback; `action` is then `restart`",
-    "skipped": "the first and the last step of each stretch whose updates are left out",
-    "trouble_step": "after `bad_numbers`, the step at which they began",
-    "charged": "the nodes that spend one of their `--max-restarts`",
-    "newcomers": "the nodes by which the group grows; `action` is then `restart`",
-    "dismissed": "the nodes whose agents must end, each with the reason",
-    "exit_code": "that of the agents, with `stop`",
-    "replicas": "quorum mode: the replicas that the plan starts or stops. Each has `replica`, its `slots`, its count of"
-    " `starts`, and as `from_generation` its last plan. If there is only one, these are fields of the event too",
+    "rollback": "whether the operator requested a rollback; `action` is then `restart`",
+    "skipped": "the first and last step of each range whose optimizer updates are skipped",
+    "trouble_step": "after `bad_numbers`, the step at which the numerical fault began",
+    "charged": "the nodes that use up one of their `--max-restarts`",
+    "newcomers": "the nodes that are added to the worker group; `action` is then `restart`",
+    "dismissed": "the nodes whose agents must exit, each with the reason",
+    "exit_code": "the agents' exit code, if `action` is `stop`",
+    "replicas": "quorum mode: the replicas that the plan starts or stops. Each entry has `replica`, its `slots`, its"
+    " number of `starts`, and `from_generation`, its previous plan. If there is only one entry, the event also has"
+    " these fields itself",
 }
 _RECOVERY = {
-    "cause": "one line for people",
-    "level": f"{_one_of(*LEVELS)}; empty if no step can be seen: at once without a policy, else after 120 s",
+    "cause": "a one-line, human-readable summary",
+    "level": f"{_one_of(*LEVELS)}; empty if no step was observed, in which case the event is written immediately"
+    " without a policy, and after 120 s with one",
     "exact": "whether the resume was exact",
-    "reason": "why it was not",
-    "steps_lost": "the steps that are made again",
-    "verified": "what was compared with the run before the failure, in steps that were made again: `weights`"
-    " (fingerprints), `batches` (hashes) or `none`",
+    "reason": "why the resume was not exact",
+    "steps_lost": "the number of steps that are repeated",
+    "verified": "what was compared between the repeated steps and their first execution: `weights` (fingerprints),"
+    " `batches` (hashes) or `none`",
     **{name: f"seconds until {end}" for name, end in PHASE_ENDS.items()},
-    "start_parts": "the seconds from the workers' start to their first step, by part; `null` if no worker has reported",
-    "healed_from": "quorum mode: the replica that gave the state",
+    "start_parts": "a breakdown of the seconds from worker start to the first step; `null` if no worker reported one",
+    "healed_from": "quorum mode: the replica that provided the training state",
 }
 
 OF_AGENTS = {
-    "agent_joined": EventDescription("the agent has registered in the store", _AGENT),
+    "agent_joined": EventDescription("the agent registered in the store", _AGENT),
     "agent_parked": EventDescription(
-        "the agent now waits without a slot: as a standby, drained or quarantined", _AGENT
+        "the agent is now waiting without a slot: as a standby, drained or quarantined", _AGENT
     ),
-    "agent_left": EventDescription("the agent ends", _AGENT),
+    "agent_left": EventDescription("the agent is exiting", _AGENT),
     "agent_refused": EventDescription(
         "another agent could not join", {"refused": "its node id", "host": "", "reason": ""}
     ),
     "generation_started": EventDescription(
-        "the workers of this node have started; below a wrapper, when the processes that train are known",
+        "this node's workers started; under a wrapper script, once the training processes are identified",
         dict.fromkeys(("slot", "world_size", "ranks", "pids", "resume_step"), ""),
     ),
     "worker_attached": EventDescription(
-        "a process below a wrapper has imported torch and is attached",
+        "a process started by a wrapper script imported torch, and lmres attached to it",
         dict.fromkeys(("rank", "pid", "wrapper_pid", "command"), ""),
     ),
-    "warm_workers_ready": EventDescription("the next start on this node will be warm", {"workers": "their number"}),
-    "compiled_received": EventDescription("a standby has got compiled code", {"from_node": "", "bytes": ""}),
+    "warm_workers_ready": EventDescription(
+        "the next start on this node will be warm", {"workers": "the number of warm workers"}
+    ),
+    "compiled_received": EventDescription("a standby received compiler caches", {"from_node": "", "bytes": ""}),
     "quorum_changed": EventDescription(
-        "quorum mode: replicas have joined or left, or connect again",
-        {"quorum_id": "the epoch", "members": "their numbers", "reason": ""},
+        "quorum mode: replicas joined, left or are reconnecting",
+        {"quorum_id": "the membership epoch", "members": "the replica numbers", "reason": ""},
     ),
     "output_dropped": EventDescription(
-        "the agent has dropped lines, because its output was not read", {"stream": "", "lines": "their number"}
+        "the agent dropped lines because nothing was reading its output",
+        {"stream": "", "lines": "the number of dropped lines"},
     ),
     "run_finished": EventDescription(
-        "the run is over",
-        {"outcome": "`succeeded`, `failed`", "reason": "", "stopped": "only `lmres stop` or a signal has ended it"},
+        "the run ended",
+        {
+            "outcome": "`succeeded`, `failed`",
+            "reason": "",
+            "stopped": "the run ended only because of `lmres stop` or a signal",
+        },
     ),
 }
 OF_RECOVERIES = {
     "fault_detected": EventDescription(
-        "the agent learns of a fault, on any node. Of more than 32 agents, only the first eight report all faults, and"
-        " the others the cause of each plan",
+        "the agent learned of a fault on any node. With more than 32 agents, only the first eight report all faults;"
+        " the others report the cause of each plan",
         _FAULT,
     ),
     "last_output": EventDescription(
-        "rank 0 has ended or is stopped, and its output is in files", {"rank": "", "lines": "its last ones"}
+        "rank 0 exited or was stopped, and its output is redirected to files",
+        {"rank": "", "lines": "the last lines of output"},
     ),
     "plan_committed": EventDescription(
-        "the agent reads a new plan. One that joins late reports all plans, but not their faults", _PLAN
+        "the agent read a new plan. An agent that joins late also reports earlier plans, but not their faults", _PLAN
     ),
     "checkpoint_restored": EventDescription(
-        "a worker has restored its state",
+        "a worker restored its training state",
         {"rank": "", "step": "", "source": "`local`, `replica`, `peer`, `durable`", "bytes": "", "duration_ms": ""},
     ),
     "training_resumed": EventDescription(
-        "a worker has completed its first optimizer step of this generation", {"rank": "", "step": ""}
+        "a worker completed its first optimizer step of this generation", {"rank": "", "step": ""}
     ),
     "recovery_completed": EventDescription(
-        "all workers of this node have made a step after a recovery. An attempt that fails has none, nor has one that"
-        " only runs the code after the loop",
+        "all workers of this node completed a step after a recovery. Not written for an attempt that fails, or that"
+        " only runs the code after the training loop",
         _RECOVERY,
     ),
     "resume_degraded": EventDescription(
-        "the level is below `exact`, also in a new job that resumes from files",
-        {"from": "`exact`, or the last recovery's level if this one is lower still"}
+        "the resume level is below `exact`; also written by a new job that resumes from a checkpoint",
+        {"from": "`exact`, or the previous recovery's level if the new level is even lower"}
         | dict.fromkeys(("to", "step", "reason", "steps_lost"), ""),
     ),
-    "growth_declined": EventDescription("a group that has shrunk could not grow this time; training goes on", _REASON),
-    "rehearsal_declined": EventDescription("a rehearsal has restarted nothing", _REASON),
-    "rollback_declined": EventDescription("`lmres rollback` has restarted nothing", _REASON),
+    "growth_declined": EventDescription(
+        "an attempt to add nodes to a shrunken worker group was declined; training continues", _REASON
+    ),
+    "rehearsal_declined": EventDescription("a rehearsal was declined; no worker was restarted", _REASON),
+    "rollback_declined": EventDescription("`lmres rollback` was declined; no worker was restarted", _REASON),
 }
 _KEPT = {"step": "", "origin": ""}
 OF_STATE = {
     "checkpoint_captured": EventDescription(
-        "a worker has captured its state; frequent captures are not all reported",
+        "a worker captured a snapshot; if snapshots are frequent, only some are reported",
         {"rank": "", "step": "", "bytes": "", "blocking_ms": "", "trust": "always `unverified`"},
     ),
     "checkpoint_verified": EventDescription(
-        "the ranks agree at a step", _KEPT | {"checks": "`state`, `replay`, or both"}
+        "a step passed the cross-rank check for silent data corruption",
+        _KEPT | {"checks": "`state`, `replay`, or both"},
     ),
     "checkpoint_saved": EventDescription(
-        "the vault has saved a state because its node is told to end, or because the run ends",
-        _KEPT | {"problem": "empty if all went well"},
+        "the vault saved a snapshot because its node is being preempted or the run is ending",
+        _KEPT | {"problem": "empty on success"},
     ),
     "own_checkpoint_torn": EventDescription(
-        "an incomplete checkpoint of the program was moved out of its way", {"moved_to": ""}
+        "an incomplete checkpoint written by the program was moved away, so the program does not load it",
+        {"moved_to": ""},
     ),
     "checkpoint_set_aside": EventDescription(
-        "a state is now in files: it is given up, the store is lost, or a run without a durable directory has ended",
+        "a snapshot was written to files because the run abandoned it, the store was lost, or a run without a durable"
+        " directory ended",
         _KEPT | dict.fromkeys(("ranks", "directory", "folder", "problem"), ""),
     ),
-    "protection_armed": EventDescription("a protection begins, or is back", _PROTECTION),
-    "protection_off": EventDescription("a protection is missing, or has ended", _PROTECTION),
+    "protection_armed": EventDescription("snapshots or a detector became active, or active again", _PROTECTION),
+    "protection_off": EventDescription("snapshots or a detector are unavailable, or stopped working", _PROTECTION),
     "health_warning": EventDescription(
-        "a health check has found something that does not make the host unhealthy", {"check": "", "detail": ""}
+        "a health check found a problem that does not make the host unhealthy", {"check": "", "detail": ""}
     ),
     "host_checked": EventDescription(
-        "this host was checked in pairs",
+        "this host ran pairwise communication checks with other hosts",
         {
             "verdict": "`passed`, `failed`, `inconclusive`",
             "reason": "",

@@ -78,6 +78,7 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
             group = self._node.next_group(torch_agent.restarts_left(self._agent))
         if isinstance(group, End):
             self._end(group)
+
         # All nodes run the same number of workers (checked when they join), so ranks follow from the slot.
         os.environ["TORCH_ELASTIC_WORKER_IDENTICAL"] = "1"
         return group
@@ -90,7 +91,7 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
             verdict = self._node.verdict()
         if isinstance(verdict, End):
             self._end(verdict)
-        return int(verdict)
+        return 1 if verdict else 0
 
     def shutdown(self) -> bool:
         report_dropped()
@@ -108,20 +109,27 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
         except SignalException:  # torch ends this agent
             raise
         except Exception as error:
-            ours = as_own(error)
-            if isinstance(ours, InternalError):
-                log.exception("an error of lmres in this agent")
-            self._leave_with(int(ours.exit_code), str(ours))
+            lmres_error = as_own(error)
+            if isinstance(lmres_error, InternalError):
+                log.exception("internal lmres error in this agent; please report it with this traceback")
+            self._leave_with(int(lmres_error.exit_code), str(lmres_error))
 
     def _start(self) -> None:
         self._agent = torch_agent.calling_agent()
         self._is_started = True
+
         if torch_agent.restarts_left(self._agent) == 0:
-            log.warning("--max-restarts is 0, so the first crash of a worker here ends this agent; give it more")
+            log.warning(
+                "--max-restarts is 0, so this agent exits the first time one of its workers crashes; "
+                "increase --max-restarts to allow restarts"
+            )
         warn_if_off(self._policy)
+
         if self._policy is not None:
             # Sets of texts then have the same order at every start, so the program's set-up makes the same data.
-            os.environ.setdefault("PYTHONHASHSEED", str(zlib.crc32(self._options.run_id.encode()) or 1))
+            hash_seed = zlib.crc32(self._options.run_id.encode()) or 1
+            os.environ.setdefault("PYTHONHASHSEED", str(hash_seed))
+
         try:
             self._node.start(torch_agent.worker_spec(self._agent))
         except SignalException as error:  # it still waits for the store, so torch has nothing to stop
@@ -132,8 +140,10 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
 
     def _end(self, end: End) -> NoReturn:
         can_continue = not end.run_over or end.by_signal  # another agent can, in this job or in the next
-        if end.exit_code == ExitCode.TRAINING_FAILED != self._leave_code and can_continue:
+        has_custom_code = self._leave_code != ExitCode.TRAINING_FAILED
+        if end.exit_code == ExitCode.TRAINING_FAILED and has_custom_code and can_continue:
             self._leave_with(self._leave_code, end.reason)
+
         if end.cause is not None and end.exit_code in (ExitCode.TRAINING_FAILED, ExitCode.NO_PROGRESS):
             error = torch_agent.child_failed(torch_agent.program_name(self._agent), end.cause, self._node.state_dir)
             log.error("%s", end.reason)
@@ -141,6 +151,7 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
                 raise error
             print(error.format_msg(), file=sys.stderr, flush=True)
             raise SystemExit(end.exit_code)
+
         self._leave_with(end.exit_code, end.reason)
 
     def _leave_with(self, code: int, reason: str) -> NoReturn:

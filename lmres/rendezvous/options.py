@@ -63,65 +63,67 @@ KEYS: Final = {
     "lm_resiliency_worker_config": "path of the policy file, or `default` for all defaults",
     "policy": "the same as `lm_resiliency_worker_config`",
     "checkpoints": "overrides the policy's `checkpoint.durable.directory`",
-    "slot_variables": "`true`: each worker gets the variables of Slurm, MPI and DeepSpeed for its rank",
-    "node_id": "name of this node; give each agent its own if several run on one host",
-    "failure_domain": "what fails together, such as a rack (by default the node); copies go to different ones",
-    "state_dir": "folder for events, logs and sockets; by default under `$XDG_RUNTIME_DIR` or the temporary folder",
-    "secret_file": "a secret that all agents share (mode 0600; on a read-only mount, the group may read it too)",
-    "ports": "a range such as `29400-29440` for this agent, its vault and its store of rank 0; by default any",
-    "store_type": "`tcp` (default), or `etcd` if any host may be lost; `file` is `tcp` for agents on one host, with a"
-    " path as the endpoint",
-    "is_host": "whether this agent hosts the store; by default the one that can bind the endpoint's port does. With"
-    " etcd, only `false` has an effect: this host runs no member",
+    "slot_variables": "`true`: set the Slurm, MPI and DeepSpeed environment variables for each worker's rank",
+    "node_id": "name of this node; give each agent a unique one if several run on one host",
+    "failure_domain": "the unit that fails together, such as a rack (default: the node); snapshot copies are placed in"
+    " different domains",
+    "state_dir": "directory for events, logs and sockets (default: under `$XDG_RUNTIME_DIR` or the temp directory)",
+    "secret_file": "file with a secret shared by all agents (mode 0600; may be group-readable on a read-only mount)",
+    "ports": "port range, such as `29400-29440`, for this agent, its vault and rank 0's store (default: any port)",
+    "store_type": "`tcp` (default), or `etcd` to tolerate the loss of any host; `file` is `tcp` for agents on one host,"
+    " with a path as the endpoint",
+    "is_host": "whether this agent hosts the store (default: the agent that can bind the endpoint's port). With etcd,"
+    " only `false` has an effect: this host runs no etcd member",
     "timeout": "how long an agent waits for the store to start (torchrun sets 900 s)",
-    "read_timeout": "how long a running agent may be without the store (60 s)",
+    "read_timeout": "how long a running agent tolerates an unreachable store (60 s)",
     "join_timeout": "how long an agent waits for enough nodes, or for a standby (600 s)",
-    "elastic_min_nodes": "as under `c10d`, all nodes that join train, and the group may start with or shrink to this"
-    " many. MIN of `--nnodes` is then the number of training nodes that the start waits for",
-    "elastic_standbys": "how many nodes of an elastic run are held back as standbys (0)",
-    "last_call_timeout": "how long an elastic run that could start waits for more nodes (30 s)",
-    "restarts_without_state": "how often the program may be restarted from its beginning; by default as often as"
-    " `--max-restarts` allows",
-    "check_identity": "`true`: refuse the checkpoints under this id if the program's setup builds another training",
-    "master_port": "a port on which the program expects torchrun's `TCPStore`; it gets the store of rank 0 instead",
-    "launch_group": "agents with the same value end at once if their ids or group sizes differ",
+    "elastic_min_nodes": "makes the run elastic, as with `c10d`: every node that joins trains, and the group may start"
+    " with or shrink to this many nodes. MIN of `--nnodes` is then the number of training nodes to wait for at startup",
+    "elastic_standbys": "how many nodes of an elastic run are reserved as standbys (0)",
+    "last_call_timeout": "how long an elastic run waits for more nodes once it has enough to start (30 s)",
+    "restarts_without_state": "how many times the program may be restarted from the beginning (default: as many as"
+    " `--max-restarts` allows)",
+    "check_identity": "`true`: refuse to load this run id's checkpoints if the program sets up a different training",
+    "master_port": "the port on which the program expects torchrun's `TCPStore`; it gets rank 0's store instead",
+    "launch_group": "agents with the same value exit immediately if their run ids or group sizes differ",
     "same_command": "`true`: the agents of a `launch_group` must also have the same worker command",
-    "etcd_binary": "path of etcd, if the agents must start it and it is not in `PATH`",
-    "etcd_prefix": f"below which the run's keys are in etcd (`{DEFAULT_PREFIX}`)",
-    "etcd_ca_cert": "file with the certificate of the authority of an etcd cluster that exists",
-    "etcd_cert": "file with the client's certificate for it; needs `etcd_key`",
-    "etcd_key": "file with the client's private key",
-    "etcd_user": "the user for it; needs `etcd_password_file`",
-    "etcd_password_file": "file with that user's password",
-    "lm_resiliency_restart_context_path": "where the agent writes the plan as JSON; a missing folder is created",
+    "etcd_binary": "path of the etcd executable, if the agents must start it and it is not in `PATH`",
+    "etcd_prefix": f"prefix of the run's keys in etcd (`{DEFAULT_PREFIX}`)",
+    "etcd_ca_cert": "CA certificate file of an existing etcd cluster",
+    "etcd_cert": "client certificate file for etcd; requires `etcd_key`",
+    "etcd_key": "private key file for `etcd_cert`",
+    "etcd_user": "user name for etcd; requires `etcd_password_file`",
+    "etcd_password_file": "file with the password of `etcd_user`",
+    "lm_resiliency_restart_context_path": "where the agent writes the plan as JSON; a missing directory is created",
     "lm_resiliency_join_timeout_ms": "`join_timeout` in milliseconds",
-    "lm_resiliency_heartbeat_timeout_ms": "overrides the policy's `heartbeat.timeout_s`, so all agents need the same;"
-    " the interval is lowered to a third of it if necessary",
-    POLL_KEY: "has no effect, and the agent says so",
+    "lm_resiliency_heartbeat_timeout_ms": "overrides the policy's `heartbeat.timeout_s`, and must be the same on all"
+    " agents; the heartbeat interval is lowered to a third of it if necessary",
+    POLL_KEY: "ignored; the agent logs that it has no effect",
 }
 """The keys of ``--rdzv-conf``. ``lmres explain`` and the manual show this table and the next two."""
 VARIABLES: Final = {
-    "LMRES_ATTACH": "below a wrapper script: `0` if this process does not train, `1` if it does; not for its children",
-    "LMRES_ALONE": "`1`: the only worker of a run gets no `RANK` and the like, as with `lmres run --alone`",
-    "LMRES_LEAVE_CODE": "exit code (1 to 255) instead of 1 for an agent that leaves a run which another agent can"
-    " continue: after a signal, or when only its own restarts are used up",
-    "LMRES_SET_ASIDE_IN": "where `lmres-set-aside/` is made; by default in the agent's working directory",
-    "LMRES_STORE_ENDS_WITH_AGENT": "`1` if the store's process cannot outlive its agent, as in a systemd unit or a pod"
-    " with `shareProcessNamespace`; `0` if it can. By default the agent finds out",
-    "LMRES_QUORUM_ENDPOINT": "`HOST:PORT` of the store for `lmres.quorum` without agents; before `TORCHFT_LIGHTHOUSE`",
-    "LMRES_QUORUM_CONF": "keys of `--rdzv-conf` for that store: for etcd or a secret",
-    "LMRES_QUORUM_LOCAL_ADDR": "takes the place of `--local-addr` there",
-    "LM_RESILIENCY_MACHINE_ID_PATH": "the file from which the default `node_id` is made",
+    "LMRES_ATTACH": "under a wrapper script: `1` if this process trains, `0` if not; does not apply to child processes",
+    "LMRES_ALONE": "`1`: do not set `RANK` and related variables for a run's only worker, as with `lmres run --alone`",
+    "LMRES_LEAVE_CODE": "exit code (1 to 255) to use instead of 1 when an agent exits but another agent can continue"
+    " the run: after a signal, or when only this agent's restarts are used up",
+    "LMRES_SET_ASIDE_IN": "where `lmres-set-aside/` is created (default: the agent's working directory)",
+    "LMRES_STORE_ENDS_WITH_AGENT": "`1` if the store process cannot outlive its agent, as in a systemd unit or a pod"
+    " with `shareProcessNamespace`; `0` if it can. Detected automatically by default",
+    "LMRES_QUORUM_ENDPOINT": "`HOST:PORT` of the store for `lmres.quorum` without agents; takes precedence over"
+    " `TORCHFT_LIGHTHOUSE`",
+    "LMRES_QUORUM_CONF": "`--rdzv-conf` keys (etcd access or a secret) for the store of `lmres.quorum` without agents",
+    "LMRES_QUORUM_LOCAL_ADDR": "the equivalent of `--local-addr` for `lmres.quorum` without agents",
+    "LM_RESILIENCY_MACHINE_ID_PATH": "the file from which the default `node_id` is derived",
 }
 WORKER_VARIABLES: Final = {
-    "LMRES_RUN_ID": "the run",
-    "LMRES_NODE_ID": "this node",
-    "LMRES_SLOT": "its place in the run",
-    "LMRES_GENERATION": "the number of the plan; 1 at first",
-    "LMRES_RESUME_STEP": "the step from which the run resumes; 0 at first",
-    "LMRES_STATE_DIR": "the agent's folder for events and logs",
-    "LMRES_RESTART_CONTEXT": "a JSON file with the plan",
-    "PYTHONHASHSEED": "with a policy file a fixed value, unless you set it, so that sets keep their order",
+    "LMRES_RUN_ID": "the id of the run",
+    "LMRES_NODE_ID": "the id of this node",
+    "LMRES_SLOT": "this node's slot in the run",
+    "LMRES_GENERATION": "the number of the current plan; initially 1",
+    "LMRES_RESUME_STEP": "the step from which the run resumes; initially 0",
+    "LMRES_STATE_DIR": "the agent's directory for events and logs",
+    "LMRES_RESTART_CONTEXT": "path of a JSON file with the current plan",
+    "PYTHONHASHSEED": "fixed if a policy file is used, unless you set it, so sets keep their order across restarts",
 }
 
 _NODE_ID = re.compile(r"[A-Za-z0-9._-]{1,128}")
@@ -178,9 +180,11 @@ class AgentOptions:
         if self.checkpoints is not None:
             durable = replace(policy.checkpoint.durable, directory=escaped(self.checkpoints))
             policy = replace(policy, checkpoint=replace(policy.checkpoint, durable=durable))
+
         can_resize = self.elastic_min_nodes is not None and policy.workers.resume != "exact"
         if can_resize and policy.recovery.on_no_standby == "wait":
             policy = replace(policy, recovery=replace(policy.recovery, on_no_standby="shrink"))
+
         if self.heartbeat_timeout_s is None:
             return policy
         interval_s = min(policy.heartbeat.interval_s, self.heartbeat_timeout_s / MIN_HEARTBEATS_PER_TIMEOUT)
@@ -189,11 +193,13 @@ class AgentOptions:
     @property
     def host(self) -> str:
         """Host name or numeric address of the first endpoint, without brackets."""
-        return self.store.endpoints[0][0]
+        host, _ = self.store.endpoints[0]
+        return host
 
     @property
     def port(self) -> int:
-        return self.store.endpoints[0][1]
+        _, port = self.store.endpoints[0]
+        return port
 
 
 def parse_options(
@@ -202,22 +208,17 @@ def parse_options(
     """Return the checked options. Raises ConfigError that lists every problem with its key, its value and what is
     allowed."""
     reader = _OptionReader(config=config)
-    for key in sorted(config.keys() - KEYS.keys(), key=str):
-        if isinstance(key, str) and key.isprintable() and len(key) <= 64:
-            name = key
-        else:
-            name = shown(key)
-        nearest = nearest_name(str(key), KEYS)
-        reader.problems.append(f"{name}: unknown key with value {shown(config[key])} in --rdzv-conf; {nearest}")
+    reader.check_unknown_keys()
     if not 1 <= min_nodes <= max_nodes:
         reader.add("--nnodes", f"{min_nodes}:{max_nodes}", "MIN:MAX with 1 <= MIN <= MAX")
     read_timeout_s = reader.seconds("read_timeout", 60.0)
     store = reader.store(endpoint, run_id, max_nodes, read_timeout_s)
-    policy, alias = (reader.path(key, to_read=True) for key in ("lm_resiliency_worker_config", "policy"))
-    if policy is not None and alias is not None and policy != alias:
-        found = f"found {shown(policy)}, while its alias policy has {shown(alias)}"
-        reader.problems.append(f"lm_resiliency_worker_config: {found}; give one of the two")
+
+    policy_path = reader.policy_path()
     checkpoints = reader.text("checkpoints")
+    if checkpoints and not policy_path:
+        policy_path = DEFAULT_POLICY
+
     options = AgentOptions(
         endpoint=reader.file_endpoint or endpoint,
         store=store,
@@ -227,8 +228,8 @@ def parse_options(
         min_nodes=min_nodes,
         max_nodes=max_nodes,
         local_addr=local_addr or None,  # PET_LOCAL_ADDR may be empty
-        policy_path=policy or alias or (checkpoints and DEFAULT_POLICY),
-        checkpoints=checkpoints and reader.attempt(lambda: path_or_url(checkpoints, what="checkpoints")),
+        policy_path=policy_path,
+        checkpoints=reader.checkpoint_location(checkpoints),
         slot_variables=bool(reader.flag("slot_variables")),
         elastic_min_nodes=reader.integer("elastic_min_nodes", 1, min_nodes),
         elastic_standbys=reader.integer("elastic_standbys", 0, max_nodes - min_nodes) or 0,
@@ -249,8 +250,9 @@ def parse_options(
         join_timeout_s=reader.join_timeout_s(),
         heartbeat_timeout_s=reader.milliseconds_as_s("lm_resiliency_heartbeat_timeout_ms", least_ms=30),
     )
+
     if local_addr and not is_host(local_addr):
-        reader.add("--local-addr", local_addr, "a name or a numeric address of this host")
+        reader.add("--local-addr", local_addr, "a host name or IP address of this host")
     if options.node_id is not None and not is_node_id(options.node_id):
         reader.add("node_id", options.node_id, "1 to 128 characters of A-Z a-z 0-9 . _ -, and not . or ..")
     reader.milliseconds_as_s(POLL_KEY)
@@ -297,8 +299,8 @@ def encode_run_id(run_id: str) -> str:
     if key.startswith("."):
         key = f"%2E{key[1:]}"
     if len(key) > MAX_RUN_KEY_CHARS:
-        digest = hashlib.sha256(run_id.encode()).hexdigest()[:32]
-        key = f"{key[: MAX_RUN_KEY_CHARS - 33]}~{digest}"
+        suffix = "~" + hashlib.sha256(run_id.encode()).hexdigest()[:32]
+        key = key[: MAX_RUN_KEY_CHARS - len(suffix)] + suffix
     return key
 
 
@@ -309,12 +311,17 @@ def endpoint_of_file(endpoint: str) -> str:
         return endpoint
     if not 0 < len(endpoint) <= MAX_TEXT_CHARS or not endpoint.isprintable():
         raise ConfigError(f"--rdzv-endpoint: found {shown(endpoint)}; allowed with store_type=file: the path of a file")
+
     try:
         path = Path(local_path(endpoint, what="--rdzv-endpoint")).resolve()
     except (OSError, RuntimeError, ValueError) as error:
-        raise ConfigError(f"--rdzv-endpoint: found {shown(endpoint)}, which leads to no file: {error}") from error
+        raise ConfigError(
+            f"--rdzv-endpoint: found {shown(endpoint)}, a path that cannot be resolved: {error}"
+        ) from error
+
     digest = hashlib.sha256(bytes(path)).digest()
-    return f"127.0.0.1:{FILE_PORTS[int.from_bytes(digest, 'big') % len(FILE_PORTS)]}"
+    port = FILE_PORTS[int.from_bytes(digest, "big") % len(FILE_PORTS)]
+    return f"127.0.0.1:{port}"
 
 
 def parse_endpoints(endpoint: str, store_type: str, max_nodes: int = 1) -> tuple[tuple[str, int], ...]:
@@ -326,10 +333,12 @@ def parse_endpoints(endpoint: str, store_type: str, max_nodes: int = 1) -> tuple
                 f"--rdzv-endpoint: found {shown(endpoint)}; several endpoints need --rdzv-conf=store_type=etcd"
             )
         return (parse_endpoint(endpoint, max_nodes),)
-    found = tuple(parse_endpoint(text, max_nodes, default_port=ETCD_PORT) for text in texts)
-    if len(set(found)) < len(found) or len(found) > MAX_ENDPOINTS:
-        raise ConfigError(f"--rdzv-endpoint: found {shown(endpoint)}; allowed: 1 to {MAX_ENDPOINTS} different ones")
-    return found
+
+    endpoints = tuple(parse_endpoint(text, max_nodes, default_port=ETCD_PORT) for text in texts)
+    has_duplicates = len(set(endpoints)) < len(endpoints)
+    if has_duplicates or len(endpoints) > MAX_ENDPOINTS:
+        raise ConfigError(f"--rdzv-endpoint: found {shown(endpoint)}; allowed: 1 to {MAX_ENDPOINTS} distinct endpoints")
+    return endpoints
 
 
 def parse_endpoint(endpoint: str, max_nodes: int = 1, default_port: int = DEFAULT_PORT) -> tuple[str, int]:
@@ -338,34 +347,37 @@ def parse_endpoint(endpoint: str, max_nodes: int = 1, default_port: int = DEFAUL
     An empty endpoint means this host. It is allowed only for a run with one node.
     """
     text = endpoint.strip()
-    wants = "allowed: HOST:PORT, or [ADDRESS]:PORT for IPv6"
+    allowed = "allowed: HOST:PORT, or [ADDRESS]:PORT for IPv6"
     if not text:
         if max_nodes == 1:
             return "localhost", default_port
-        raise ConfigError(f"--rdzv-endpoint: missing; {wants}, the same on every host")
-    found = f"--rdzv-endpoint: found {shown(endpoint)}"
+        raise ConfigError(f"--rdzv-endpoint: missing; {allowed}, the same on every host")
+
+    prefix = f"--rdzv-endpoint: found {shown(endpoint)}"
     host, colon, port = text.partition(":")
     if text.startswith("["):
         host, bracket, rest = text[1:].partition("]")
         colon = rest[:1]
         port = rest[1:]
         if not bracket or colon not in ("", ":"):
-            raise ConfigError(f"{found}; allowed: [ADDRESS]:PORT with one pair of brackets")
+            raise ConfigError(f"{prefix}; allowed: [ADDRESS]:PORT with one pair of brackets")
         if not isinstance(_address_or_none(host), ipaddress.IPv6Address):
-            raise ConfigError(f"{found}, where {shown(host)} is no IPv6 address; allowed: [ADDRESS]:PORT")
+            raise ConfigError(f"{prefix}, where {shown(host)} is not an IPv6 address; allowed: [ADDRESS]:PORT")
     elif ":" in port and "/" not in text:
         # "::1:29400" is itself a valid address, so a guess where the port starts could give the wrong host.
-        raise ConfigError(f"{found}; allowed: an IPv6 address in brackets, such as [::1]:{DEFAULT_PORT}")
+        raise ConfigError(f"{prefix}; allowed: an IPv6 address in brackets, such as [::1]:{DEFAULT_PORT}")
+
     if not is_host(host):
-        raise ConfigError(f"{found}, where {shown(host)} is no host name and no address; {wants}")
+        raise ConfigError(f"{prefix}, where {shown(host)} is not a host name or IP address; {allowed}")
     if _address_or_none(host) in (ipaddress.IPv4Address(0), ipaddress.IPv6Address(0)):
-        raise ConfigError(f"{found}, which no other host can connect to; {wants} of the host that keeps the store")
+        raise ConfigError(f"{prefix}, which no other host can connect to; {allowed} of the host that runs the store")
     if host.lower().rstrip(".").endswith((".ip6.arpa", ".in-addr.arpa")):
-        raise ConfigError(f"{found}, a name for reverse lookups only; give the numeric address instead")
+        raise ConfigError(f"{prefix}, a name for reverse lookups only; use the IP address instead")
+
     if not colon:
         return host, default_port
-    if not _PORT.fullmatch(port) or not 0 < int(port) < 1 << 16:
-        raise ConfigError(f"{found}, where the port is {shown(port)}; allowed: a port from 1 to 65535")
+    if not _is_port(port):
+        raise ConfigError(f"{prefix}, where the port is {shown(port)}; allowed: a port from 1 to 65535")
     return host, int(port)
 
 
@@ -373,8 +385,15 @@ def is_host(host: str) -> bool:
     """Return whether the text has the form of a host name or a numeric address."""
     if _address_or_none(host) is not None:
         return True
+    if _HOST_NAME.fullmatch(host) is None:
+        return False
     # A last label of digits is a mistyped IPv4 address; resolvers read "10.1" as 10.0.0.1.
-    return _HOST_NAME.fullmatch(host) is not None and not host.rstrip(".").rsplit(".", 1)[-1].isdigit()
+    last_label = host.rstrip(".").rsplit(".", 1)[-1]
+    return not last_label.isdigit()
+
+
+def _is_port(text: str) -> bool:
+    return _PORT.fullmatch(text) is not None and 1 <= int(text) <= 65535
 
 
 def _address_or_none(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
@@ -398,37 +417,69 @@ class _OptionReader:
     def attempt(self, parse: Callable[[], Parsed]) -> Parsed | None:
         try:
             return parse()
-        except ConfigError as refused:
-            self.problems.append(str(refused))
+        except ConfigError as error:
+            self.problems.append(str(error))
             return None
 
     def raise_problems(self) -> None:
-        if self.problems:
-            more = len(self.problems) - MAX_REPORTED
-            lines = [f"  {problem}" for problem in self.problems[:MAX_REPORTED]]
-            tail = [f"  and {more} more; correct these first"] if more > 0 else []
-            raise ConfigError("\n".join(["bad launch options of the lm_resiliency backend:", *lines, *tail]))
+        if not self.problems:
+            return
+
+        lines = ["invalid launch options for the lm_resiliency backend:"]
+        lines += [f"  {problem}" for problem in self.problems[:MAX_REPORTED]]
+        omitted = len(self.problems) - MAX_REPORTED
+        if omitted > 0:
+            lines.append(f"  and {omitted} more; correct these first")
+        raise ConfigError("\n".join(lines))
+
+    def check_unknown_keys(self) -> None:
+        for key in sorted(self.config.keys() - KEYS.keys(), key=str):
+            if isinstance(key, str) and key.isprintable() and len(key) <= 64:
+                name = key
+            else:
+                name = shown(key)
+            hint = nearest_name(str(key), KEYS)
+            self.problems.append(f"{name}: unknown key with value {shown(self.config[key])} in --rdzv-conf; {hint}")
+
+    def policy_path(self) -> str | None:
+        path = self.path("lm_resiliency_worker_config", to_read=True)
+        alias_path = self.path("policy", to_read=True)
+        if path is not None and alias_path is not None and path != alias_path:
+            self.problems.append(
+                f"lm_resiliency_worker_config: found {shown(path)}, but its alias policy is {shown(alias_path)}; "
+                "set only one of the two"
+            )
+        return path or alias_path
+
+    def checkpoint_location(self, text: str | None) -> str | None:
+        if text is None:
+            return None
+        return self.attempt(lambda: path_or_url(text, what="checkpoints"))
 
     def store(self, endpoint: str, run_id: str, max_nodes: int, read_timeout_s: float = 60.0) -> StoreAddress:
         """Return where the store is. After a problem, the result is incomplete."""
-        kind = (self.text("store_type") or "tcp").lower()
-        if kind not in STORE_TYPES:
-            self.problems.append(f"store_type: found {shown(kind)}; {nearest_name(kind, STORE_TYPES)}")
-        if kind == "file":
-            kind = "tcp"
+        store_type = (self.text("store_type") or "tcp").lower()
+        if store_type not in STORE_TYPES:
+            self.problems.append(f"store_type: found {shown(store_type)}; {nearest_name(store_type, STORE_TYPES)}")
+        if store_type == "file":
+            store_type = "tcp"
             endpoint = self.attempt(lambda: endpoint_of_file(endpoint)) or "localhost"
             self.file_endpoint = endpoint
-        unused = sorted(self.config.keys() & ETCD_KEYS) if kind == "tcp" else []
-        for key in unused:
-            self.problems.append(f"{key}: found {shown(self.config[key])}; it needs store_type=etcd")
+        if store_type == "tcp":
+            for key in sorted(self.config.keys() & ETCD_KEYS):
+                self.problems.append(f"{key}: found {shown(self.config[key])}; it needs store_type=etcd")
+
         secret_file = self.path("secret_file", to_read=True)
         if secret_file is not None and not secret_file.startswith("/"):  # other processes have other folders
-            self.add("secret_file", secret_file, "a path that begins with /")
+            self.add("secret_file", secret_file, "an absolute path")
+
+        endpoints = self.attempt(lambda: parse_endpoints(endpoint, store_type, max_nodes))
+        run_key = self.attempt(lambda: encode_run_id(run_id))
         return StoreAddress(
-            type="etcd" if kind == "etcd" else "tcp",
-            endpoints=self.attempt(lambda: parse_endpoints(endpoint, kind, max_nodes)) or (("", 0),),
-            run=self.attempt(lambda: encode_run_id(run_id)) or "",
-            etcd=self.etcd_access(read_timeout_s) if kind == "etcd" else EtcdAccess(),
+            type="etcd" if store_type == "etcd" else "tcp",
+            endpoints=endpoints or (("", 0),),
+            run=run_key or "",
+            etcd=self.etcd_access(read_timeout_s) if store_type == "etcd" else EtcdAccess(),
             secret_file=secret_file,
         )
 
@@ -436,31 +487,34 @@ class _OptionReader:
         value = self.text("ports")
         if value is None:
             return 0, 0
+
         first, _, last = value.partition("-")
-        if not (_PORT.fullmatch(first) and _PORT.fullmatch(last) and 0 < int(first) <= int(last) < 1 << 16):
-            self.add("ports", value, "two ports, such as 29400-29420")
+        if not _is_port(first) or not _is_port(last) or int(first) > int(last):
+            self.add("ports", value, "a port range, such as 29400-29420")
             return 0, 0
         if int(last) - int(first) + 1 < MIN_PORTS:
-            self.add("ports", value, f"a range of at least {MIN_PORTS} ports, since each agent needs as many")
+            self.add("ports", value, f"a range of at least {MIN_PORTS} ports, since each agent needs that many")
         return int(first), int(last)
 
     def etcd_access(self, read_timeout_s: float) -> EtcdAccess:
         prefix = self.text("etcd_prefix") or DEFAULT_PREFIX
         if not prefix.startswith("/") or prefix.endswith("/") or len(prefix) > MAX_PREFIX_CHARS:
-            self.add(
-                "etcd_prefix", prefix, f"/ and a name, at most {MAX_PREFIX_CHARS} characters, without / at the end"
-            )
-        found = {key: self.path(key, to_read=True) for key in _ETCD_FILES} | {"etcd_user": self.text("etcd_user")}
-        for one, other in (("etcd_cert", "etcd_key"), ("etcd_user", "etcd_password_file")):
-            if (found[one] is None) != (found[other] is None):
-                self.problems.append(f"{one}, {other}: found only one of them; give both")
+            allowed = f"a path that starts with / and does not end with /, at most {MAX_PREFIX_CHARS} characters"
+            self.add("etcd_prefix", prefix, allowed)
+
+        values = {key: self.path(key, to_read=True) for key in _ETCD_FILES}
+        values["etcd_user"] = self.text("etcd_user")
+        for first_key, second_key in (("etcd_cert", "etcd_key"), ("etcd_user", "etcd_password_file")):
+            if (values[first_key] is None) != (values[second_key] is None):
+                self.problems.append(f"{first_key}, {second_key}: found only one of them; set both")
+
         return EtcdAccess(
             prefix=prefix,
-            ca_cert=found["etcd_ca_cert"],
-            cert=found["etcd_cert"],
-            key=found["etcd_key"],
-            user=found["etcd_user"],
-            password_file=found["etcd_password_file"],
+            ca_cert=values["etcd_ca_cert"],
+            cert=values["etcd_cert"],
+            key=values["etcd_key"],
+            user=values["etcd_user"],
+            password_file=values["etcd_password_file"],
             # Longer than an agent lives without its store, so that a long outage does not delete the keys.
             keep_s=round(2 * min(read_timeout_s, MAX_KEEP_S)) + 60,
         )
@@ -476,20 +530,23 @@ class _OptionReader:
 
     def path(self, key: str, *, to_read: bool = False) -> str | None:
         value = self.text(key)
-        return value and (self.attempt(lambda: local_path(value, what=key, to_read=to_read)) or value)
+        if value is None:
+            return None
+        return self.attempt(lambda: local_path(value, what=key, to_read=to_read)) or value
 
     def flag(self, key: str) -> bool | None:
         value = self.config.get(key)
         if value is None or isinstance(value, bool):
             return value
+
         if isinstance(value, (int, str)) and len(str(value)) < 8:
             word = str(value).strip().lower()
         else:
             word = ""
-        found = _SHORT_SWITCH.get(word, switch(word))
-        if found is None:
+        parsed = _SHORT_SWITCH.get(word, switch(word))
+        if parsed is None:
             self.add(key, value, "true or false")
-        return found
+        return parsed
 
     def integer(self, key: str, least: int, most: int) -> int | None:
         value = self.config.get(key)
@@ -503,33 +560,36 @@ class _OptionReader:
 
     def seconds(self, key: str, default: float) -> float:
         value = self.config.get(key, default)
-        found = None
+        seconds = None
         # torch's default is a number; a user's value arrives as text.
         if isinstance(value, str):
-            found = number(value, "s")
+            seconds = number(value, "s")
         elif isinstance(value, (int, float)) and not isinstance(value, bool) and value <= MAX_TIMEOUT_S:
-            found = float(value)
-        if found is None or not 0 < found <= MAX_TIMEOUT_S:
-            self.add(key, value, f"seconds or a time such as 5m, more than 0, at most {MAX_TIMEOUT_S:.10g} s")
+            seconds = float(value)
+
+        if seconds is None or not 0 < seconds <= MAX_TIMEOUT_S:
+            self.add(key, value, f"seconds or a duration such as 5m, more than 0, at most {MAX_TIMEOUT_S:.10g} s")
             return default
-        return found
+        return seconds
 
     def milliseconds_as_s(self, key: str, least_ms: int = 1) -> float | None:
         value = self.config.get(key)
         if value is None:
             return None
-        found = number(str(value), "ms")
-        if found is None or not least_ms <= found <= 1000 * MAX_TIMEOUT_S:
-            self.add(key, value, f"milliseconds or a time such as 10s, from {least_ms} ms to {MAX_TIMEOUT_S:.10g} s")
+        milliseconds = number(str(value), "ms")
+        if milliseconds is None or not least_ms <= milliseconds <= 1000 * MAX_TIMEOUT_S:
+            self.add(
+                key, value, f"milliseconds or a duration such as 10s, from {least_ms} ms to {MAX_TIMEOUT_S:.10g} s"
+            )
             return None
-        return found / 1000
+        return milliseconds / 1000
 
     def join_timeout_s(self) -> float:
         key = "lm_resiliency_join_timeout_ms"
-        theirs = self.milliseconds_as_s(key)
-        ours = self.seconds("join_timeout", theirs or 600.0)
-        if theirs not in (None, ours):
+        alias_s = self.milliseconds_as_s(key)
+        timeout_s = self.seconds("join_timeout", alias_s or 600.0)
+        if alias_s is not None and alias_s != timeout_s:
             self.problems.append(
-                f"{key}: found {shown(self.config[key])}, while join_timeout has {ours:g} s; give one of the two"
+                f"{key}: found {shown(self.config[key])}, but join_timeout is {timeout_s:g} s; set only one of the two"
             )
-        return ours
+        return timeout_s

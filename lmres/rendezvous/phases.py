@@ -12,44 +12,46 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
 PHASE_ENDS = {
-    "detect_s": "the failure is noticed",
+    "detect_s": "the failure is detected",
     "decide_s": "the plan is committed",
-    "stop_s": "the old workers have ended",
-    "rendezvous_s": "the new group is formed",
-    "start_s": "the new workers have started, imported their modules and reached their first forward",
-    "restore_s": "the loops have sought their step and the state is restored. The first moments, or without"
-    " `detection.enabled` all of the seeking, count as `start_s`",
+    "stop_s": "the old workers have exited",
+    "rendezvous_s": "the new worker group is formed",
+    "start_s": "the new workers have started, imported their modules and reached their first forward pass",
+    "restore_s": "the position in the training loop and the training state are restored. The beginning of the seek to"
+    " that position (all of it without `detection.enabled`) counts as `start_s`",
     "first_step_s": "the workers have completed their first optimizer step",
-    "total_s": "that step, counted from the failure",
+    "total_s": "the first optimizer step, counted from the failure",
 }
 PHASES = tuple(PHASE_ENDS)
 PART_PLACES = {
-    "imports": "the start of Python, or an import",
+    "imports": "Python startup and imports",
     "process_group": "`init_process_group` or `new_group`",
     "model": "torch's code that builds, initializes and shards modules and optimizers",
     "own_checkpoint": "`torch.load`, `torch.distributed.checkpoint`, safetensors, or a `load_state_dict`",
-    "data": "a loader of torch or torchdata, or a data set of Hugging Face or Megatron",
-    "compilation": "`torch.compile`, Triton, or the build of an extension",
-    "restore": "the wait for the state, and the resume",
-    "computing": "a forward, a backward or an optimizer step",
+    "data": "a torch or torchdata data loader, or a Hugging Face or Megatron dataset",
+    "compilation": "`torch.compile`, Triton, or building an extension",
+    "restore": "waiting for the snapshot, and resuming from it",
+    "computing": "a forward pass, a backward pass or an optimizer step",
     "other": "anything else, such as the program's own code",
 }
 START_PARTS = {
     "imports": "warm workers (workers.warm) shorten this; if a start was cold, the agent's log says why",
-    "process_group": "create fewer groups, and check that the hosts' names resolve quickly",
+    "process_group": "create fewer process groups, and check that host names resolve quickly",
     "model": "build the model on the meta device, and skip its random initialization if LMRES_RESUME_STEP is not 0",
     "own_checkpoint": (
-        "load it in place with torch.distributed.checkpoint, and do not use the weights before the loop; then it is"
-        " read in full only if it is newer than the snapshot"
+        "load the program's checkpoint in place with torch.distributed.checkpoint, and do not use the weights before"
+        " the training loop; the checkpoint is then read in full only if it is newer than the snapshot"
     ),
-    "data": "keep the data's index in a file, and give a stream state_dict() and load_state_dict()",
+    "data": "cache the dataset index in a file, and implement state_dict() and load_state_dict() on streaming datasets",
     "compilation": (
-        "give the run a secret_file, so that a standby gets the compilers' caches; compile the repeated block instead"
-        " of the whole model, since each start traces it again"
+        "set secret_file in --rdzv-conf, so that standbys receive the compiler caches; compile the repeated block"
+        " instead of the whole model, since every start traces it again"
     ),
-    "restore": "keep large data out of the loop's variables; a state from another host or from files takes longer",
-    "computing": "this is the first step, and each forward of the set-up; skip those if LMRES_RESUME_STEP is not 0",
-    "other": "this is the program's own set-up; profile it, for example with py-spy",
+    "restore": "keep large data out of the training loop's variables; restoring from another host or from a checkpoint"
+    " takes longer",
+    "computing": "this covers the first step and any forward passes before the training loop; skip those passes if"
+    " LMRES_RESUME_STEP is not 0",
+    "other": "this is the program's own setup code; profile it, for example with py-spy",
 }
 """Each with what would shorten it."""
 _WITH_WAITING = ("process_group", "computing", "other")
@@ -59,11 +61,18 @@ _WITH_WAITING = ("process_group", "computing", "other")
 def combined(reports: Iterable[Mapping[str, float]]) -> dict[str, float]:
     """Return the parts of several workers or nodes as one: the longest time of each, but the shortest where ranks wait
     for each other. Empty if none has reported."""
-    known = [each for each in reports if each]
-    return {
-        part: round((min if part in _WITH_WAITING else max)(each.get(part, 0.0) for each in known), 3)
-        for part in (START_PARTS if known else ())
-    }
+    nonempty_reports = [report for report in reports if report]
+    if not nonempty_reports:
+        return {}
+
+    seconds_by_part = {}
+    for part in START_PARTS:
+        durations = [report.get(part, 0.0) for report in nonempty_reports]
+        if part in _WITH_WAITING:
+            seconds_by_part[part] = round(min(durations), 3)
+        else:
+            seconds_by_part[part] = round(max(durations), 3)
+    return seconds_by_part
 
 
 @dataclass(slots=True)
@@ -98,29 +107,45 @@ class Marks:
     @property
     def earlier_s(self) -> float:
         """The seconds that earlier attempts have taken before ``total_s`` begins."""
-        return (self.noticed_ms - (self.detect_ms or 0) - self.stopped_since_ms) / 1000
+        failure_ms = self.noticed_ms - (self.detect_ms or 0)
+        return (failure_ms - self.stopped_since_ms) / 1000
 
     def note_parts(self, rank: int, parts: Mapping[str, float], began_ms: int) -> None:
         """Keep a worker's report. Until ``began_ms`` it has started Python and imported torch."""
-        before_s = max(0, _span(self.formed_ms, began_ms) or 0) / 1000
-        self.start_parts[rank] = {**parts, "imports": parts.get("imports", 0.0) + before_s}
+        startup_ms = _span(self.formed_ms, began_ms) or 0
+        imports_s = parts.get("imports", 0.0) + max(0, startup_ms) / 1000
+        self.start_parts[rank] = {**parts, "imports": imports_s}
 
     def phases(self) -> dict[str, float | None]:
         """Return the seconds of each phase, in the order of ``PHASES``."""
-        stopped = self.stopped_ms if self.stopped_ms is not None else self.planned_ms
-        set_up = self.started_ms and max(self.started_ms, self.set_up_ms or 0)
-        seen = _span(self.noticed_ms, self.first_step_ms if self.first_step_ms is not None else self.started_ms)
-        spans = (
+        stopped_ms = self.stopped_ms if self.stopped_ms is not None else self.planned_ms
+        setup_done_ms = self.started_ms
+        if setup_done_ms:
+            setup_done_ms = max(setup_done_ms, self.set_up_ms or 0)
+        resumed_ms = self.restored_ms if self.restored_ms is not None else setup_done_ms
+        end_ms = self.first_step_ms if self.first_step_ms is not None else self.started_ms
+
+        total_ms = _span(self.noticed_ms, end_ms)
+        if total_ms is not None:
+            total_ms += self.detect_ms or 0
+
+        spans_ms = (
             self.detect_ms,
             _span(self.noticed_ms, self.planned_ms),
-            _span(self.planned_ms, stopped),
-            _span(stopped, self.formed_ms),
-            _span(self.formed_ms, set_up),
-            _span(set_up, self.restored_ms),
-            _span(self.restored_ms if self.restored_ms is not None else set_up, self.first_step_ms),
-            None if seen is None else seen + (self.detect_ms or 0),
+            _span(self.planned_ms, stopped_ms),
+            _span(stopped_ms, self.formed_ms),
+            _span(self.formed_ms, setup_done_ms),
+            _span(setup_done_ms, self.restored_ms),
+            _span(resumed_ms, self.first_step_ms),
+            total_ms,
         )
-        return {name: None if span is None else max(0, span) / 1000 for name, span in zip(PHASES, spans, strict=True)}
+        return {name: _to_seconds(span_ms) for name, span_ms in zip(PHASES, spans_ms, strict=True)}
+
+
+def _to_seconds(span_ms: int | None) -> float | None:
+    if span_ms is None:
+        return None
+    return max(0, span_ms) / 1000
 
 
 def _span(start: int | None, end: int | None) -> int | None:

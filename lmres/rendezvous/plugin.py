@@ -34,8 +34,8 @@ def create_handler(parameters: RendezvousParameters) -> RendezvousHandler:
 
         return make_handler(parameters)
     except Exception as error:
-        ours = as_own(error)
-        if not isinstance(ours, ConfigError):
+        lmres_error = as_own(error)
+        if not isinstance(lmres_error, ConfigError):
             traceback.print_exc()
-        print(f"lmres: {ours}", file=sys.stderr, flush=True)
-        raise SystemExit(int(ours.exit_code)) from error
+        print(f"lmres: {lmres_error}", file=sys.stderr, flush=True)
+        raise SystemExit(int(lmres_error.exit_code)) from error

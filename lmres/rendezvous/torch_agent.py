@@ -80,9 +80,10 @@ def worker_spec(agent: ElasticAgent | None) -> WorkerSpec:
     program = getattr(spec, "entrypoint", None)
     if isinstance(program, str) and getattr(spec, "numa_options", None) is None:
         with contextlib.suppress(AttributeError, TypeError, ValueError, LookupError):
-            args = macros.substitute([str(word) for word in getattr(spec, "args", ())], "0")
+            args = macros.substitute([str(arg) for arg in getattr(spec, "args", ())], "0")
             env = bootstrap_env({"TORCH_NCCL_ASYNC_ERROR_HANDLING": "1", **os.environ})
             launch = Launch(args=(program, *args), env=env)
+
     return WorkerSpec(
         local_world_size=int(getattr(spec, "local_world_size", 1)),
         role=str(getattr(spec, "role", "default_role")),
@@ -92,17 +93,19 @@ def worker_spec(agent: ElasticAgent | None) -> WorkerSpec:
 
 
 def program_name(agent: ElasticAgent | None) -> str:
-    return str(getattr(_spec(agent), "get_entrypoint_name", lambda: "training")())
+    get_name = getattr(_spec(agent), "get_entrypoint_name", lambda: "training")
+    return str(get_name())
 
 
 def _spec(agent: ElasticAgent | None) -> object:
-    return getattr(getattr(agent, "_worker_group", None), "spec", None)
+    worker_group = getattr(agent, "_worker_group", None)
+    return getattr(worker_group, "spec", None)
 
 
 def restarts_left(agent: ElasticAgent | None) -> int | None:
     """Return how many of ``--max-restarts`` this agent has left; None if unknown."""
-    left = getattr(agent, "_remaining_restarts", None)
-    return left if isinstance(left, int) else None
+    remaining = getattr(agent, "_remaining_restarts", None)
+    return remaining if isinstance(remaining, int) else None
 
 
 def keep_logs(agent: ElasticAgent | None, generation: int) -> None:
@@ -110,19 +113,21 @@ def keep_logs(agent: ElasticAgent | None, generation: int) -> None:
 
     ``generation``: that of the last workers.
     """
-    specs = getattr(agent, "_logs_specs", None)
-    folder = getattr(specs, "_run_log_dir", None)
-    if agent is None or folder is None or generation == 0:
+    logs_specs = getattr(agent, "_logs_specs", None)
+    log_dir = getattr(logs_specs, "_run_log_dir", None)
+    if agent is None or log_dir is None or generation == 0:
         return
-    spec = agent._worker_group.spec
-    current = Path(folder, f"attempt_{spec.max_restarts - agent._remaining_restarts}")
+
+    attempt = agent._worker_group.spec.max_restarts - agent._remaining_restarts
+    attempt_dir = Path(log_dir, f"attempt_{attempt}")
     with contextlib.suppress(FileNotFoundError):
-        current.rename(f"{current}.generation_{generation}")
+        attempt_dir.rename(f"{attempt_dir}.generation_{generation}")
 
 
 def group_state(agent: ElasticAgent | None) -> str:
     """Return torch's state of the local workers: ``succeeded``, ``failed`` or ``other``."""
-    state = getattr(getattr(agent, "_worker_group", None), "state", None)
+    worker_group = getattr(agent, "_worker_group", None)
+    state = getattr(worker_group, "state", None)
     if state == WorkerState.SUCCEEDED:
         return "succeeded"
     if state in (WorkerState.FAILED, WorkerState.UNHEALTHY):
@@ -144,14 +149,16 @@ def child_failed(name: str, cause: Cause, folder: Path) -> ChildFailedError:
     """Return torch's own error for failed workers, with the first cause of the whole run as its root cause."""
     error_file = folder / "first_cause.json"
     if cause.exception is not None:
-        printed = cause.exception.last_lines
+        last_lines = cause.exception.last_lines
     else:
-        printed = cause.output
-    lines = [f"first cause: {cause.headline()}", *printed]
-    extra = {"py_callstack": "\n".join(lines), "timestamp": str(int(time.time()))}
+        last_lines = cause.output
+
+    headline = f"first cause: {cause.headline()}"
+    extra_info = {"py_callstack": "\n".join([headline, *last_lines]), "timestamp": str(int(time.time()))}
     with contextlib.suppress(OSError):  # for example a full disk: the error is then raised without a traceback
         error_file.touch(mode=0o600)
-        error_file.write_text(json.dumps({"message": {"message": lines[0], "extraInfo": extra}}))
+        error_file.write_text(json.dumps({"message": {"message": headline, "extraInfo": extra_info}}))
+
     failure = ProcessFailure(
         local_rank=cause.local_rank or 0,
         pid=cause.pid or 0,
@@ -171,25 +178,28 @@ def install_signal_handlers(on_signal: Callable[[str], bool]) -> None:
     if threading.current_thread() is not threading.main_thread():
         return
     _ask = on_signal
-    torchs = getattr(multiprocessing, _TORCHS_HANDLER, None)
-    if torchs is not None and not getattr(torchs, "lmres", False):
-        setattr(multiprocessing, _TORCHS_HANDLER, _asking_first(torchs))
-    for number in _handled_signals():
-        current = signal.getsignal(number)
-        if current is signal.SIG_IGN:
-            _ignored.add(number)
-        elif not getattr(current, "lmres", False):
-            signal.signal(number, _asking_first(current))
-    for number in JOB_SIGNALS:  # the others are for the program; a child would inherit SIG_IGN
-        if signal.getsignal(number) is signal.SIG_DFL:
-            signal.signal(number, lambda number, frame: None)
+
+    torch_handler = getattr(multiprocessing, _TORCHS_HANDLER, None)
+    if torch_handler is not None and not getattr(torch_handler, "lmres", False):
+        setattr(multiprocessing, _TORCHS_HANDLER, _asking_first(torch_handler))
+
+    for signum in _handled_signals():
+        handler = signal.getsignal(signum)
+        if handler is signal.SIG_IGN:
+            _ignored.add(signum)
+        elif not getattr(handler, "lmres", False):
+            signal.signal(signum, _asking_first(handler))
+
+    for signum in JOB_SIGNALS:  # the others are for the program; a child would inherit SIG_IGN
+        if signal.getsignal(signum) is signal.SIG_DFL:
+            signal.signal(signum, lambda signum, frame: None)
 
 
 def ignore_signals() -> None:
     """Ignore termination signals while the process exits."""
     if threading.current_thread() is threading.main_thread():
-        for number in _handled_signals():
-            signal.signal(number, signal.SIG_IGN)
+        for signum in _handled_signals():
+            signal.signal(signum, signal.SIG_IGN)
 
 
 @cache  # called at each of torch's polls
@@ -198,13 +208,15 @@ def _handled_signals() -> frozenset[signal.Signals]:
 
 
 def _asking_first(previous: object) -> Callable[[int, FrameType | None], None]:
-    def handle(number: int, frame: FrameType | None) -> None:
-        if number in _ignored or (_ask is not None and _ask(signal.Signals(number).name)):
+    def handle(signum: int, frame: FrameType | None) -> None:
+        if signum in _ignored:
+            return
+        if _ask is not None and _ask(signal.Signals(signum).name):
             return
         if callable(previous) and previous is not signal.default_int_handler:
-            previous(number, frame)
+            previous(signum, frame)
             return
-        raise SignalException(f"Process {os.getpid()} got signal: {number}", sigval=signal.Signals(number))
+        raise SignalException(f"Process {os.getpid()} got signal: {signum}", sigval=signal.Signals(signum))
 
     handle.lmres = True  # type: ignore[attr-defined]
     return handle
@@ -213,8 +225,10 @@ def _asking_first(previous: object) -> Callable[[int, FrameType | None], None]:
 def _local_of_caller(function: str, name: str, kind: type[T]) -> T | None:
     """Return the local variable of this name and type in the nearest such caller; None if there is none."""
     for frame, _ in traceback.walk_stack(sys._getframe()):
-        if frame.f_code.co_name == function and isinstance(value := frame.f_locals.get(name), kind):
-            return value
+        if frame.f_code.co_name == function:
+            value = frame.f_locals.get(name)
+            if isinstance(value, kind):
+                return value
     return None
 
 
@@ -229,15 +243,21 @@ def given_shutdown_timeout_s() -> float | None:
     Raises ConfigError if the variable is no number of seconds.
     """
     # Older versions of torch have no such option. Newer ones put their own default into the ``LaunchConfig``.
-    configured = getattr(_local_of_caller("launch_agent", "config", object), "shutdown_timeout", None)
-    given = getattr(caller_arguments(), "shutdown_timeout", None)
-    for value in (None if configured == _TORCHS_TIMEOUT_S else configured, given):
+    launch_config = _local_of_caller("launch_agent", "config", object)
+    from_config = getattr(launch_config, "shutdown_timeout", None)
+    if from_config == _TORCHS_TIMEOUT_S:
+        from_config = None
+    from_arguments = getattr(caller_arguments(), "shutdown_timeout", None)
+    for value in (from_config, from_arguments):
         if value is not None and value >= 0:
             return float(value)
+
     text = os.environ.get(TIMEOUT_VARIABLE)
-    if text is not None and not text.strip().isdecimal():
+    if text is None:
+        return None
+    if not text.strip().isdecimal():
         raise ConfigError(f"{TIMEOUT_VARIABLE}: found {text!r}, expected a whole number of seconds, such as 30")
-    return float(text) if text is not None else None
+    return float(text)
 
 
 def given_node_rank() -> int | None:
@@ -251,25 +271,33 @@ def given_node_rank() -> int | None:
 def node_rank_in(args: argparse.Namespace, words: Sequence[str], environ: Mapping[str, str]) -> int | None:
     """Return the node rank of these parsed arguments. Only the command's ``words`` tell a 0 from torchrun's default."""
     rank = getattr(args, "node_rank", None)
-    if rank is None or rank != 0 or "PET_NODE_RANK" in environ:
-        if rank is None:
-            return None
+    if rank is None:
+        return None
+    if rank != 0 or "PET_NODE_RANK" in environ:
         return _number("--node-rank", str(rank))
-    program = [getattr(args, "training_script", None), *(getattr(args, "training_script_args", None) or ())]
+
+    script = getattr(args, "training_script", None)
+    script_args = getattr(args, "training_script_args", None) or ()
+    program = [script, *script_args]
     if list(words[-len(program) :]) != program:
         return 0  # a launcher has called torchrun with other words; if all nodes have this 0, it does not count
-    if any(word.startswith(("--node-", "--node_")) for word in words[: -len(program)]):
+
+    torchrun_args = words[: -len(program)]
+    if any(arg.startswith(("--node-", "--node_")) for arg in torchrun_args):
         return 0
     return None
 
 
 def host_index(environ: Mapping[str, str] = os.environ) -> int | None:
     """Return the scheduler's index of this host in the job, None if there is none."""
-    return next((_number(name, environ[name]) for name in INDEX_VARIABLES if environ.get(name)), None)
+    for name in INDEX_VARIABLES:
+        if environ.get(name):
+            return _number(name, environ[name])
+    return None
 
 
 def _number(name: str, text: str) -> int | None:
     if re.fullmatch(r"[0-9]{1,9}", text):
         return int(text)
-    log.warning("%s: found %.40r, expected a number from 0; it is not used for the order of the slots", name, text)
+    log.warning("%s: found %.40r, expected a non-negative integer; ignoring it when ordering the nodes", name, text)
     return None

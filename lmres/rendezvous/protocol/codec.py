@@ -36,8 +36,8 @@ def encode(record: object) -> str:
     assert is_dataclass(record)
     cls: type = type(record)
     body = to_plain(record)
-    for name, unset in _optional_fields(cls):
-        if body[name] == unset:
+    for name, default in _optional_fields(cls):
+        if body[name] == default:
             del body[name]
     assert TYPE_KEY not in body
     body[TYPE_KEY] = tag_of(cls)
@@ -46,7 +46,7 @@ def encode(record: object) -> str:
 
 @functools.cache
 def _optional_fields(cls: type) -> list[tuple[str, object]]:
-    return [(each.name, each.default) for each in fields(cls) if each.default in (None, ())]
+    return [(field.name, field.default) for field in fields(cls) if field.default in (None, ())]
 
 
 def packed(record: object) -> str:
@@ -54,29 +54,32 @@ def packed(record: object) -> str:
     text = encode(record)
     if len(text) < _PACKED_FROM:
         return text
-    body = {TYPE_KEY: tag_of(type(record)), _PACKED_KEY: base64.b64encode(zlib.compress(text.encode())).decode()}
+    compressed = base64.b64encode(zlib.compress(text.encode())).decode()
+    body = {TYPE_KEY: tag_of(type(record)), _PACKED_KEY: compressed}
     return json.dumps(body, separators=(",", ":"))
 
 
 def decode(cls: type[T], text: str) -> T:
     """Return the record. Raises RecordError if the text is not a complete record of this class."""
-    wanted = f"expected a {tag_of(cls)} record"
+    expected = f"expected a {tag_of(cls)} record"
     try:
         body = _JSON.decode(text)
         if isinstance(body, dict) and isinstance(body.get(_PACKED_KEY), str):
-            unpacker = zlib.decompressobj()
-            data = unpacker.decompress(base64.b64decode(body[_PACKED_KEY], validate=True), _MAX_UNPACKED)
-            if not unpacker.eof:
-                raise ValueError("the packed text is incomplete or too long")
+            compressed = base64.b64decode(body[_PACKED_KEY], validate=True)
+            decompressor = zlib.decompressobj()
+            data = decompressor.decompress(compressed, _MAX_UNPACKED)
+            if not decompressor.eof:
+                raise ValueError("the compressed record is truncated or too large")
             body = _JSON.decode(data.decode())
     except (ValueError, RecursionError, zlib.error) as error:
-        raise RecordError(f"{wanted}, found text that is not JSON: {text[:80]!r}") from error
+        raise RecordError(f"{expected}, found text that is not JSON: {text[:80]!r}") from error
+
     if not isinstance(body, dict) or body.get(TYPE_KEY) != tag_of(cls):
-        raise RecordError(f"{wanted}, found {text[:80]!r}")
+        raise RecordError(f"{expected}, found {text[:80]!r}")
     try:
         return msgspec.convert(body, cls)
     except (msgspec.ValidationError, OverflowError, RecursionError) as error:
-        raise RecordError(f"{wanted}: {error!s:.200}") from error
+        raise RecordError(f"{expected}: {error!s:.200}") from error
 
 
 def to_plain(record: object) -> dict[str, Any]:

@@ -30,32 +30,39 @@ def fault_note(
 
     ``seen``: the reports on all workers, with their stacks, if the cause was found in them.
     """
-    no_suspect = weight == "secondary" or not attributed or not cause.node_id
-    if no_suspect:
+    is_inconclusive = weight == "secondary" or not attributed
+    if cause.suspects:
+        suspects = [{"node_id": suspect.node_id, "rank": suspect.rank} for suspect in cause.suspects]
+    elif is_inconclusive or not cause.node_id:
         suspects = []
     else:
         suspects = [{"node_id": cause.node_id, "rank": cause.rank}]
-    if cause.suspects:
-        suspects = [{"node_id": s.node_id, "rank": s.rank} for s in cause.suspects]
-    evidence = evidence_fields(cause, weight, reporter)
-    return EventNote(
-        event="fault_detected",
-        fields={
-            "generation": generation,
-            "failure_class": cause.failure_class,
-            "suspects": suspects,
-            "verdict": "inconclusive" if weight == "secondary" or not attributed else "attributed",
-            "evidence": [{"reporter": s.node_id, **to_plain(w)} for s in seen for w in s.workers] or [evidence],
-            "detail": cause.headline(),
-            **({"trouble": cause.trouble.kind, "reaction": reaction} if cause.trouble is not None else {}),
-        },
-        is_report=reaction == "report",
-    )
+
+    evidence = [{"reporter": report.node_id, **to_plain(worker)} for report in seen for worker in report.workers]
+    if not evidence:
+        evidence = [evidence_fields(cause, weight, reporter)]
+
+    fields = {
+        "generation": generation,
+        "failure_class": cause.failure_class,
+        "suspects": suspects,
+        "verdict": "inconclusive" if is_inconclusive else "attributed",
+        "evidence": evidence,
+        "detail": cause.headline(),
+    }
+    if cause.trouble is not None:
+        fields["trouble"] = cause.trouble.kind
+        fields["reaction"] = reaction
+    return EventNote(event="fault_detected", fields=fields, is_report=reaction == "report")
 
 
 def evidence_fields(cause: Cause, weight: str, reporter: str) -> dict[str, object]:
     """Return one item of the ``evidence`` in a ``fault_detected`` event."""
     error = cause.exception
+    exception = None
+    if error is not None:
+        exception = {"type": error.type_name, "message": error.message, "last_lines": list(error.last_lines)}
+
     return {
         "reporter": reporter,
         "weight": weight,
@@ -63,49 +70,58 @@ def evidence_fields(cause: Cause, weight: str, reporter: str) -> dict[str, objec
         "pid": cause.pid,
         "exit_status": cause.exit_status,
         "step": cause.step,
-        "exception": error and {"type": error.type_name, "message": error.message, "last_lines": [*error.last_lines]},
+        "exception": exception,
         "output": list(cause.output),
     }
 
 
 def plan_note(plan: Plan) -> EventNote:
     """Return a ``plan_committed`` event. A plan for one replica follows the last plan for that replica."""
-    parts = [
-        {"replica": p.group, "from_generation": p.from_generation, "starts": p.starts}
-        | {"slots": [p.first_slot + node.slot for node in p.active]}
-        for p in plan.parts
+    numerical_fault_step = None
+    if plan.cause and plan.cause.trouble:
+        numerical_fault_step = plan.cause.trouble.step
+
+    fields: dict[str, object] = {
+        "generation": plan.generation,
+        "plan_id": plan.plan_id,
+        "from_generation": plan.from_generation,
+        "to_generation": plan.generation,
+        "failure_class": plan.failure_class,
+        "action": plan.action,
+        "active": plan.active_map(),
+        "quarantined": [quarantine.node_id for quarantine in plan.quarantined],
+        "standby": list(plan.standby),
+        "recovery_step": plan.recovery_step,
+        "recovery_origin": plan.recovery_origin,
+        "recovery_source": plan.recovery_source,
+        "steps_made": plan.steps_made,
+        "rehearsal": plan.rehearsal,
+        "newcomers": list(plan.newcomers),
+        "rollback": bool(plan.rollback),
+        "skipped": [list(step_range) for step_range in plan.skipped],
+        "trouble_step": numerical_fault_step,
+        "trust": plan.trust,
+        "charged": list(plan.charged),
+        "dismissed": plan.dismissed,
+        "exit_code": plan.exit_code,
+        "verdict": plan.verdict,
+        "reason": plan.reason,
+    }
+
+    replicas = [
+        {
+            "replica": part.group,
+            "from_generation": part.from_generation,
+            "starts": part.starts,
+            "slots": [part.first_slot + node.slot for node in part.active],
+        }
+        for part in plan.parts
     ]
-    return EventNote(
-        event="plan_committed",
-        fields={
-            "generation": plan.generation,
-            "plan_id": plan.plan_id,
-            "from_generation": plan.from_generation,
-            "to_generation": plan.generation,
-            "failure_class": plan.failure_class,
-            "action": plan.action,
-            "active": plan.active_map(),
-            "quarantined": [q.node_id for q in plan.quarantined],
-            "standby": list(plan.standby),
-            "recovery_step": plan.recovery_step,
-            "recovery_origin": plan.recovery_origin,
-            "recovery_source": plan.recovery_source,
-            "steps_made": plan.steps_made,
-            "rehearsal": plan.rehearsal,
-            "newcomers": list(plan.newcomers),
-            "rollback": bool(plan.rollback),
-            "skipped": [list(stretch) for stretch in plan.skipped],
-            "trouble_step": plan.cause.trouble.step if plan.cause and plan.cause.trouble else None,
-            "trust": plan.trust,
-            "charged": list(plan.charged),
-            "dismissed": plan.dismissed,
-            "exit_code": plan.exit_code,
-            "verdict": plan.verdict,
-            "reason": plan.reason,
-            **({"replicas": parts} if parts else {}),
-            **(parts[0] if len(parts) == 1 else {}),
-        },
-    )
+    if replicas:
+        fields["replicas"] = replicas
+    if len(replicas) == 1:
+        fields.update(replicas[0])
+    return EventNote(event="plan_committed", fields=fields)
 
 
 @dataclass(slots=True)
@@ -131,79 +147,107 @@ class EventDeriver:
 
     def take(self) -> tuple[EventNote, ...]:
         """Return the new events and forget them."""
-        notes = tuple(self._notes)
+        events = tuple(self._notes)
         self._notes = []
-        return notes
+        return events
 
     def read(self, view: View, *, has_reports: bool = True) -> None:
         """Collect events from records that are new. Without the reports of all, a fault is known only by its plan."""
         if self._version is view.version:
             return
         self._version = view.version
+
         for refused in view.refused():
             texts = {"refused": refused.node_id, "host": refused.host, "reason": refused.reason}
             fields = {name: plain_text(text[:MAX_REASON]) for name, text in texts.items()}
-            note = EventNote(event="agent_refused", fields={"generation": view.generation, **fields})
-            self._once(view, f"refused {refused.node_id} {refused.reason}", note)
-        newest = view.newest_plan()
-        if newest is None:
+            event = EventNote(event="agent_refused", fields={"generation": view.generation, **fields})
+            self._once(view, f"refused {refused.node_id} {refused.reason}", event)
+
+        newest_plan = view.newest_plan()
+        if newest_plan is None:
             return
-        self._joined = self._joined or {None: newest.generation, **dict(enumerate(newest.generations))}
+        if not self._joined:
+            self._joined = {None: newest_plan.generation}
+            self._joined.update(enumerate(newest_plan.generations))
+
         for plan in view.plans_after(self._told_generation or view.removed_generation):
             for part in plan.parts or (plan,):
                 self._read_causes(group_view(view, part.group), part, has_reports=has_reports)
             self._notes.append(plan_note(plan))
             self._told_generation = plan.generation
+
         self._read_epoch(view)
-        for _, declined in view.under(GrowthDeclined, newest.generation):
+
+        for _, declined in view.under(GrowthDeclined, newest_plan.generation):
             reason = plain_text(declined.reason[:MAX_REASON])
-            note = EventNote(event="growth_declined", fields={"generation": newest.generation, "reason": reason})
-            self._once(view, f"no growth {newest.generation} {declined.number}", note)
-        for own in group_views(view) if has_reports else ():
-            if self._group_versions.get(own.group) is not own.version and (in_force := own.newest_plan()) is not None:
-                self._group_versions[own.group] = own.version
-                self._read_present(own, in_force)
+            event = EventNote(event="growth_declined", fields={"generation": newest_plan.generation, "reason": reason})
+            self._once(view, f"no growth {newest_plan.generation} {declined.number}", event)
+
+        if not has_reports:
+            return
+        for subview in group_views(view):
+            if self._group_versions.get(subview.group) is subview.version:
+                continue
+            current_plan = subview.newest_plan()
+            if current_plan is not None:
+                self._group_versions[subview.group] = subview.version
+                self._read_present(subview, current_plan)
 
     def _read_causes(self, view: View, plan: Plan, *, has_reports: bool) -> None:
         cause = plan.cause
-        before = plan.from_generation
+        failed_generation = plan.from_generation
         if has_reports:
-            self._read_faults(view, before)
+            self._read_faults(view, failed_generation)
         if cause is None:
             return
+
         if not has_reports:
-            note = fault_note(cause, "primary", "", before, attributed=plan.verdict == "attributed")
-            self._once(view, f"cause {plan.generation}", note)
+            event = fault_note(cause, "primary", "", failed_generation, attributed=plan.verdict == "attributed")
+            self._once(view, f"cause {plan.generation}", event)
             return
+
         is_gone = cause.rank is None and cause.incarnation and not traits_of(cause.failure_class).has_evidence
-        if is_gone and all(e.cause != cause for e in view.evidence(before)):  # evidence is reported by itself
-            self._once(view, f"gone {cause.incarnation}", fault_note(cause, "primary", "", before))
+        # Evidence is reported by itself.
+        if is_gone and all(evidence.cause != cause for evidence in view.evidence(failed_generation)):
+            self._once(view, f"gone {cause.incarnation}", fault_note(cause, "primary", "", failed_generation))
 
     def _read_present(self, view: View, plan: Plan) -> None:
         self._read_faults(view, plan.generation)
         if plan.action == "stop":
             return
+
         for node in plan.active:
-            if (reason := view.unfit_reason(node.node_id)) is not None:
-                note = fault_note(view.cause(node, "node_unhealthy", reason), "primary", node.node_id, plan.generation)
-                self._once(view, f"unfit {node.incarnation} {reason}", note)
+            reason = view.unfit_reason(node.node_id)
+            if reason is not None:
+                cause = view.cause(node, "node_unhealthy", reason)
+                event = fault_note(cause, "primary", node.node_id, plan.generation)
+                self._once(view, f"unfit {node.incarnation} {reason}", event)
+
         done = view.by_node(Done, plan.generation)
         for node in plan.active:
             gone = view.gone(node.node_id)
             if gone is not None and gone.incarnation == node.incarnation and node.node_id not in done:
-                note = fault_note(view.gone_cause(gone), "primary", gone.by, plan.generation)
-                self._once(view, f"gone {node.incarnation}", note)
+                event = fault_note(view.gone_cause(gone), "primary", gone.by, plan.generation)
+                self._once(view, f"gone {node.incarnation}", event)
 
     def _read_epoch(self, view: View) -> None:
         """Report which replicas take part."""
-        before = self._epoch
+        previous_epoch = self._epoch
         epoch = view.get(Epoch)
-        if epoch is None or epoch.number <= before.number:
+        if epoch is None or epoch.number <= previous_epoch.number:
             return
-        self._epoch, now = epoch, set(epoch.slots)
-        changes = (("joined", now - set(before.slots)), ("left", set(before.slots) - now))
-        reason = "; ".join(f"replica {', '.join(map(str, sorted(slots)))} {what}" for what, slots in changes if slots)
-        fields = {"quorum_id": epoch.number, "members": sorted(now), "reason": reason or "the members connect again"}
+        self._epoch = epoch
+
+        old_slots = set(previous_epoch.slots)
+        new_slots = set(epoch.slots)
+        changes = []
+        for verb, slots in (("joined", new_slots - old_slots), ("left", old_slots - new_slots)):
+            if slots:
+                numbers = ", ".join(map(str, sorted(slots)))
+                changes.append(f"replica {numbers} {verb}")
+
+        reason = "; ".join(changes) or "the same replicas are reconnecting"
+        fields = {"quorum_id": epoch.number, "members": sorted(new_slots), "reason": reason}
         self._notes.append(EventNote(event="quorum_changed", fields=fields))
 
     def _read_faults(self, view: View, generation: int) -> None:
@@ -215,37 +259,53 @@ class EventDeriver:
         plan = view.get(Plan, generation) if self.watched else None
         if plan is not None and (plan.action == "stop" or not hang_reports.wanted_since(view, plan)):
             plan = None
-        is_early = plan is not None and not view.plans_after(generation) and hang_reports.uninspected(view, plan)
-        if plan is not None and not is_early:
-            timeout = hang_reports.timed_out(view, plan)
-        else:
-            timeout = None
-        for e in view.evidence(generation):
-            if is_early and e.weight == "ambiguous" and e.cause.exit_status in hang_reports.ABORTED:
+
+        awaits_reports = False
+        timeout = None
+        if plan is not None:
+            awaits_reports = not view.plans_after(generation) and bool(hang_reports.uninspected(view, plan))
+            if not awaits_reports:
+                timeout = hang_reports.timed_out(view, plan)
+
+        for evidence in view.evidence(generation):
+            cause = evidence.cause
+            if awaits_reports and evidence.weight == "ambiguous" and cause.exit_status in hang_reports.ABORTED:
                 continue
-            key = f"evidence {generation} {e.reporter} {e.cause.pid} {e.cause.node_id} {e.at_ms}"
-            attributed = e.attributed and (timeout is None or e.reaction != "recover")
-            note = fault_note(e.cause, e.weight, e.reporter, generation, attributed=attributed, reaction=e.reaction)
-            trouble = e.cause.trouble  # every node may find the same
-            self._once(view, f"{trouble.kind} {generation} {trouble.step} {e.reaction}" if trouble else key, note)
-        if plan is not None and not is_early:
+
+            if cause.trouble:  # every node may find the same
+                key = f"{cause.trouble.kind} {generation} {cause.trouble.step} {evidence.reaction}"
+            else:
+                key = f"evidence {generation} {evidence.reporter} {cause.pid} {cause.node_id} {evidence.at_ms}"
+            attributed = evidence.attributed and (timeout is None or evidence.reaction != "recover")
+            event = fault_note(
+                cause, evidence.weight, evidence.reporter, generation, attributed=attributed, reaction=evidence.reaction
+            )
+            self._once(view, key, event)
+
+        if plan is not None and not awaits_reports:
             self._read_hang_reports(view, plan, timeout)
 
     def _read_hang_reports(self, view: View, plan: Plan, timeout: Localized | None) -> None:
         """Report the result of an alarm, or why ranks failed: for a desync, or for the ``timeout`` of their backend."""
-        found = hang_reports.localized(view, plan)
-        is_desync = found.failure_class == "collective_desync" and not found.excused
+        diagnosis = hang_reports.localized(view, plan)
+        is_desync = diagnosis.failure_class == "collective_desync" and not diagnosis.excused
         if timeout is not None and not is_desync:
-            found = timeout
-        elif found.excused or (hang_reports.alarmed(view, plan) is None and not is_desync):
+            diagnosis = timeout
+        elif diagnosis.excused or (hang_reports.alarmed(view, plan) is None and not is_desync):
             return
-        blamed = hang_reports.witness(view, plan, found)
-        seen = hang_reports.reported_workers(view, plan).values()
-        note = fault_note(blamed.cause, "primary", "", plan.generation, attributed=blamed.attributed, seen=seen)
-        self._once(view, f"seen {plan.generation}", note)
+
+        evidence = hang_reports.witness(view, plan, diagnosis)
+        reports = hang_reports.reported_workers(view, plan).values()
+        event = fault_note(evidence.cause, "primary", "", plan.generation, attributed=evidence.attributed, seen=reports)
+        self._once(view, f"seen {plan.generation}", event)
 
     def _once(self, view: View, key: str, note: EventNote) -> None:
-        key = key if view.group is None else f"{view.group} {key}"
-        if key not in self._told and note.fields["generation"] >= self._joined.get(view.group, 0):
-            self._told.add(key)
-            self.add(note if view.group is None else replace(note, fields={**note.fields, "replica": view.group}))
+        if view.group is not None:
+            key = f"{view.group} {key}"
+        if key in self._told or note.fields["generation"] < self._joined.get(view.group, 0):
+            return
+
+        self._told.add(key)
+        if view.group is not None:
+            note = replace(note, fields={**note.fields, "replica": view.group})
+        self.add(note)

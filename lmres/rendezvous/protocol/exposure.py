@@ -16,7 +16,8 @@ from lmres.rendezvous.protocol.records import VaultSummary
 from lmres.scout.consensus import ranks
 
 MISSED_INTERVALS = 3
-MISSED_LONG_INTERVALS, LONG_S = 1.25, 120.0
+LONG_S = 120.0
+MISSED_LONG_INTERVALS = 1.25
 """In a long interval a missed snapshot is replaced well before the next one."""
 PATIENCE_MS = 15_000
 """Training time after the missed intervals. The agent asks its vault only every 5 s."""
@@ -90,50 +91,69 @@ class Exposure:
         """
         if self._off_step is None:  # steps may have been made between the last look and the end of protection
             self._off_step = max(self._step, step or 0)
-        safe = keeping.safe_step if keeping is not None else None
-        if safe is not None and safe != self._safe:
-            self._safe = safe
+
+        safe_step = keeping.safe_step if keeping is not None else None
+        if safe_step is not None and safe_step != self._safe:
+            self._safe = safe_step
             self._since = None
             self._overdue_ms = 0
             self._problem = ""
-            if self.reason and safe > self._off_step:
+            if self.reason and safe_step > self._off_step:
                 self.reason = ""
-                reason = f"the state of step {safe} can be restored"
-                return ProtectionChange(is_protected=True, step=safe, reason=reason)
+                reason = f"the state of step {safe_step} can be restored"
+                return ProtectionChange(is_protected=True, step=safe_step, reason=reason)
+
         if step is None or step <= self._step:
             return None
-        took_ms = now_ms - self._stepped_ms
+        elapsed_ms = now_ms - self._stepped_ms
         self._step = step
         self._stepped_ms = now_ms
-        since = step if self._since is None else self._since
-        self._since = since
-        interval = max(self._interval, keeping.interval_steps if keeping is not None else 0)
-        is_long = keeping and keeping.interval_choice and keeping.interval_choice.step_s * interval > LONG_S
-        if self.reason or step - since <= (MISSED_LONG_INTERVALS if is_long else MISSED_INTERVALS) * interval:
+        since_step = step if self._since is None else self._since
+        self._since = since_step
+
+        interval = self._interval
+        allowed_intervals: float = MISSED_INTERVALS
+        if keeping is not None:
+            interval = max(interval, keeping.interval_steps)
+            if keeping.interval_choice and keeping.interval_choice.step_s * interval > LONG_S:
+                allowed_intervals = MISSED_LONG_INTERVALS
+        if self.reason or step - since_step <= allowed_intervals * interval:
             return None
-        self._overdue_ms += min(took_ms, STEP_MS)
-        # A large state adds time: by the memory in the vault, or by the link or its limit if that is slower.
-        if keeping:
-            link_s = max(keeping.safe_after_s or 0.0, keeping.least_copy_s)
-        else:
-            link_s = 0
-        if keeping:
-            copying_s = max(round_limit_s(keeping.memory_bytes), round_limit_s(0, link_s))
-        else:
-            copying_s = 0
-        if self._overdue_ms < self._patience_ms + 1000 * copying_s or is_explained:
+
+        self._overdue_ms += min(elapsed_ms, STEP_MS)
+        if self._overdue_ms < self._patience_ms + 1000 * _replication_allowance_s(keeping) or is_explained:
             return None
+
         self._patience_ms = min(2 * self._patience_ms, MAX_PATIENCE_MS)  # captures that are only slow are named rarely
-        if safe is None:
-            kept = "no step can be restored"
+        stalled_ranks = [rank for rank in own if self._captured.get(rank, -1) <= since_step + interval]
+        return self.end(self._describe_stall(step, keeping, stalled_ranks))
+
+    def _describe_stall(self, step: int, summary: VaultSummary | None, stalled_ranks: list[int]) -> str:
+        """Explain to the user why the newest restorable step stopped advancing."""
+        if summary is None or summary.safe_step is None:
+            restorable = "no step can be restored"
         else:
-            kept = f"the newest step that can be restored is {safe}"
-        problem = self._problem or (keeping.problem if keeping is not None else "")
-        if idle := [rank for rank in own if self._captured.get(rank, -1) <= since + interval]:
-            found = f"no capture is completed on {ranks(idle)}"
-            guess = "captures may be discarded, for example because the program changes tensors while they are copied"
+            restorable = f"the newest step that can be restored is {summary.safe_step}"
+
+        if stalled_ranks:
+            symptom = f"no recent snapshot completed on {ranks(stalled_ranks)}"
+            hint = "snapshots may be discarded, for example because the program modifies tensors while they are copied"
         else:
-            found = "captures do not become complete on all nodes"
-            guess = "another node may not capture, copies may not arrive, or replicas may differ"
-        problem = problem or f"the cause is not known; {guess}"
-        return self.end(f"training is at step {step}, but {kept}: {found} ({problem})")
+            symptom = "snapshots are not completing on all nodes"
+            hint = "another node may not be taking snapshots, peer copies may not be arriving, or replicas may differ"
+
+        if self._problem:
+            cause = self._problem
+        elif summary is not None and summary.problem:
+            cause = summary.problem
+        else:
+            cause = f"the cause is not known; {hint}"
+        return f"training is at step {step}, but {restorable}: {symptom} ({cause})"
+
+
+def _replication_allowance_s(summary: VaultSummary | None) -> float:
+    """Return the extra time that a large snapshot gets: based on its size, or on the network if that is slower."""
+    if summary is None:
+        return 0
+    transfer_s = max(summary.safe_after_s or 0.0, summary.least_copy_s)
+    return max(round_limit_s(summary.memory_bytes), round_limit_s(0, transfer_s))

@@ -26,66 +26,83 @@ def group_of(view: View, node_id: str) -> int | None:
     plan = view.newest_plan()
     if plan is None or not plan.generations:
         return None
-    size = len(plan.active) // len(plan.generations)
-    groups = view.derived("groups", lambda: {n.node_id: n.slot // size for n in plan.active if n.node_id})
-    return groups.get(node_id)
+    group_size = len(plan.active) // len(plan.generations)
+    group_by_node = view.derived(
+        "groups", lambda: {node.node_id: node.slot // group_size for node in plan.active if node.node_id}
+    )
+    return group_by_node.get(node_id)
 
 
 def group_view(view: View, group: int | None) -> View:
     """Return the records of one group. None stands for the whole run. It is the same object until they change."""
     if group is None:
         return view
-    found = view.derived(("group", group), lambda: _group_view(view, group))
-    found.revision = view.revision
-    return found
+    subview = view.derived(("group", group), lambda: _group_view(view, group))
+    subview.revision = view.revision
+    return subview
 
 
 def group_views(view: View) -> list[View]:
     """Return the view of each group. A run in ``mode: restart`` is its own only group."""
     plan = view.newest_plan()
     if plan and plan.generations:
-        return [group_view(view, n) for n in range(len(plan.generations))]
+        return [group_view(view, group) for group in range(len(plan.generations))]
     return [view]
 
 
 def _group_view(view: View, group: int) -> View:
     plan = view.newest_plan()
-    sorted_out = view.derived("by group", lambda: _sort_out(view))
-    entries = [*sorted_out.get(None, ()), *sorted_out.get(group, ())]
-    basis = (entries, plan.quarantined if plan is not None else ())
-    if group in view.parts and view.parts[group][0] == basis:
-        return view.parts[group][1]
-    own = View(keys=view.keys, group=group)
-    newest = plan.generations[group] if plan and plan.generations else 0
+    entries_by_group = view.derived("by group", lambda: _sort_out(view))
+    entries = [*entries_by_group.get(None, ()), *entries_by_group.get(group, ())]
+    current_quarantines = plan.quarantined if plan is not None else ()
+
+    cache_key = (entries, current_quarantines)
+    if group in view.parts:
+        cached_key, cached_view = view.parts[group]
+        if cached_key == cache_key:
+            return cached_view
+
+    subview = View(keys=view.keys, group=group)
+    newest_generation = 0
+    if plan and plan.generations:
+        newest_generation = plan.generations[group]
     for key, stored in entries:
         record = stored.record
         if isinstance(record, GroupFormed):
-            own.keep(records.Formed, view.keys.of(records.Formed, record.generation), stored)
+            subview.keep(records.Formed, view.keys.of(records.Formed, record.generation), stored)
         elif isinstance(record, GroupBanned):
-            own.keep(records.Banned, key, stored)
+            subview.keep(records.Banned, key, stored)
         elif not isinstance(record, Plan):
-            own.keep(type(record), key, stored)
-        elif view.get(Plan, newest) is not None:  # else an older part would seem to be in force
+            subview.keep(type(record), key, stored)
+        elif view.get(Plan, newest_generation) is not None:  # else an older part would seem to be in force
             part = next(part for part in record.parts if part.group == group)
-            held = basis[1] if part.generation == newest else record.quarantined
-            part = replace(part, plan_id=record.plan_id, standby=record.standby, quarantined=held)
-            own.keep(Plan, key, replace(stored, record=part))
-    view.parts[group] = basis, own
-    return own
+            if part.generation == newest_generation:
+                quarantines = current_quarantines
+            else:
+                quarantines = record.quarantined
+            part = replace(part, plan_id=record.plan_id, standby=record.standby, quarantined=quarantines)
+            subview.keep(Plan, key, replace(stored, record=part))
+
+    view.parts[group] = (cache_key, subview)
+    return subview
 
 
 def _sort_out(view: View) -> dict[int | None, _Entries]:
     """Return the records by their group. Those under None concern each group."""
     owners: dict[int, dict[str, int | None]] = {}
     for plan in view.plans_after(0):
-        owners[plan.generation] = {n.node_id: part.group for part in plan.parts for n in part.active if n.node_id}
+        owners[plan.generation] = {
+            node.node_id: part.group for part in plan.parts for node in part.active if node.node_id
+        }
         if len(plan.parts) == 1:
             owners[plan.generation][""] = plan.parts[0].group
-    found: dict[int | None, _Entries] = {}
+
+    entries_by_group: dict[int | None, _Entries] = {}
     for entry in view.stored.items():
-        for group in _groups_of(view, entry[1].record, owners):
-            found.setdefault(group, []).append(entry)
-    return found
+        _, stored = entry
+        for group in _groups_of(view, stored.record, owners):
+            entries_by_group.setdefault(group, []).append(entry)
+    return entries_by_group
 
 
 def _groups_of(view: View, record: object, owners: dict[int, dict[str, int | None]]) -> Collection[int | None]:
@@ -103,14 +120,19 @@ def _groups_of(view: View, record: object, owners: dict[int, dict[str, int | Non
         return [part.group for part in record.parts]
     if record is None or not PLACES[type(record)].is_of_generation:
         return ()
-    names: tuple[str, ...] = (getattr(record, "node_id", ""),)
+
+    node_ids: tuple[str, ...] = (getattr(record, "node_id", ""),)
     if isinstance(record, Evidence):  # it counts for the group of its suspect, but bad numbers spread to the witness
         if record.cause.trouble:
-            names = (record.reporter,)
+            node_ids = (record.reporter,)
         else:
-            names = (record.cause.node_id, record.reporter)
-    groups = owners.get(getattr(record, "generation", 0), {})
-    return [groups[name] for name in (*names, "") if name in groups][:1]
+            node_ids = (record.cause.node_id, record.reporter)
+
+    group_by_node = owners.get(getattr(record, "generation", 0), {})
+    for node_id in (*node_ids, ""):  # "" maps to the plan's group if it has only one
+        if node_id in group_by_node:
+            return (group_by_node[node_id],)
+    return ()
 
 
 # -- what a group is doing --------------------------------------------------------------------------------------------
@@ -119,36 +141,41 @@ def _groups_of(view: View, record: object, owners: dict[int, dict[str, int | Non
 def is_complete(own: View) -> bool:
     """Return whether a live node holds each slot of this group."""
     plan = own.newest_plan()
-    return plan is not None and all(own.is_live(n.node_id, n.incarnation) for n in plan.active)
+    if plan is None:
+        return False
+    return all(own.is_live(node.node_id, node.incarnation) for node in plan.active)
 
 
 def have_all(own: View, kind: type[Done] | type[Stepped]) -> bool:
     """Return whether each node of this group has written this record since its workers were started."""
     plan = own.newest_plan()
-    return plan is not None and all(own.get(kind, plan.generation, n.node_id) is not None for n in plan.active)
+    if plan is None:
+        return False
+    return all(own.get(kind, plan.generation, node.node_id) is not None for node in plan.active)
 
 
 def training(view: View) -> tuple[int, ...]:
     """Return the groups that have the training state now: they take part, have made a step, and nothing has failed."""
 
-    def trains(own: View) -> bool:
-        is_over = own.by_node(Done, own.generation) or own.has_failed()
-        return not is_over and is_complete(own) and have_all(own, Stepped)
+    def is_training(subview: View) -> bool:
+        if subview.by_node(Done, subview.generation) or subview.has_failed():
+            return False
+        return is_complete(subview) and have_all(subview, Stepped)
 
     epoch = view.get(Epoch)
     plan = view.newest_plan()
     if epoch and plan:
-        members = [n for n in epoch.slots if 0 <= n < len(plan.generations)]
+        groups = [group for group in epoch.slots if 0 <= group < len(plan.generations)]
     else:
-        members = []
-    return view.derived("training", lambda: tuple(n for n in members if trains(group_view(view, n))))
+        groups = []
+    return view.derived("training", lambda: tuple(group for group in groups if is_training(group_view(view, group))))
 
 
 def all_start_again(view: View) -> bool:
     """Return whether there are several groups, the workers of each are lost, and each has the nodes to start again."""
     views = group_views(view)
-    are_lost = all(own.has_failed() or own.formed(own.generation) is None for own in views)
-    return len(views) > 1 and are_lost and all(map(is_complete, views))
+    all_workers_lost = all(subview.has_failed() or subview.formed(subview.generation) is None for subview in views)
+    return len(views) > 1 and all_workers_lost and all(map(is_complete, views))
 
 
 # -- what agents change in the epoch ----------------------------------------------------------------------------------
@@ -167,7 +194,6 @@ def cleared(epoch: Epoch, groups: Collection[int | None]) -> Epoch | None:
     """
     members = tuple(member for member in epoch.members if member.slot not in groups)
     finished = tuple(slot for slot in epoch.finished if slot not in groups)
-    is_same = (members, finished) == (epoch.members, epoch.finished)
-    if is_same:
+    if members == epoch.members and finished == epoch.finished:
         return None
     return Epoch(number=epoch.number + 1, members=members, finished=finished)

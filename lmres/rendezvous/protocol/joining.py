@@ -56,50 +56,55 @@ class Joining:
         cache = self.cache
         was_empty = not cache.view.stored
         yield from self._attempt(inputs)
+
         has_lost_race = was_empty and cache.view.config and not cache.view.revision_of(Member, cache.me.node_id)
         if has_lost_race and self.end is None:
             yield from self._attempt(inputs)  # another agent has begun the run, and no watch wakes this one
         if cache.wants_all_leases and not cache.has_all_leases and self.end is None:
             yield from cache.refresh(inputs)
             yield from self._attempt(inputs)
+
         end = self.end
         if end is not None and end.exit_code == ExitCode.BAD_CONFIGURATION and not end.run_over:
-            me = self.cache.me
-            refused = Refused(node_id=me.node_id, host=me.host, reason=end.reason)
-            unchanged = self.cache.view.unchanged(self.cache.keys.of(RunConfig))
-            yield from self.cache.write(self.cache.put(refused), compares=(unchanged,))
+            refusal = Refused(node_id=cache.me.node_id, host=cache.me.host, reason=end.reason)
+            config_unchanged = cache.view.unchanged(cache.keys.of(RunConfig))
+            yield from cache.write(cache.put(refusal), compares=(config_unchanged,))
 
     def _attempt(self, inputs: Inputs) -> Requests:
         cache = self.cache
         if inputs.workers_alive:
-            self.reason = "this node was declared lost; it stops its workers before it joins again"
+            self.reason = "this node was declared lost; stopping its workers before rejoining the run"
             return
-        problem = config_difference(self.config, cache.view.config)
+
+        config_mismatch = config_difference(self.config, cache.view.config)
         if self.run and self._run_of_records() != self.run:
-            self._refuse(ExitCode.INFRASTRUCTURE_LOST, "the records of the run that this agent was in are gone")
+            self._refuse(ExitCode.INFRASTRUCTURE_LOST, "cannot rejoin the run: its records are gone from the store")
         elif cache.view.is_over:
-            over = end_of_run(cache.view)
+            run_exit = end_of_run(cache.view)
             if self.run:
-                self.end = over
+                self.end = run_exit
                 return
             if self._is_next_launch():
-                yield from self._clear_unless_held(inputs, "the previous run with this id is ending", refusal=None)
+                reason = "the previous run with this id is still shutting down"
+                yield from self._clear_unless_held(inputs, reason, refusal=None)
                 return
-            reason = f"this run is over already ({over.reason}); start a new run with another --rdzv-id"
-            refusal = End(exit_code=over.exit_code, reason=reason, run_over=True)
+            reason = f"this run already ended ({run_exit.reason}); start a new run with another --rdzv-id"
+            refusal = End(exit_code=run_exit.exit_code, reason=reason, run_over=True)
             yield from self._clear_unless_held(inputs, reason, refusal)
-        elif problem:
-            refusal = End(exit_code=int(ExitCode.BAD_CONFIGURATION), reason=problem)
-            yield from self._clear_unless_held(inputs, problem, refusal)
-        elif (yield from self._claim_name(inputs)):
-            yield from self._register(inputs)
+        elif config_mismatch:
+            refusal = End(exit_code=int(ExitCode.BAD_CONFIGURATION), reason=config_mismatch)
+            yield from self._clear_unless_held(inputs, config_mismatch, refusal)
+        else:
+            node_id_is_free = yield from self._claim_name(inputs)
+            if node_id_is_free:
+                yield from self._register(inputs)
 
     def _is_next_launch(self) -> bool:
         """Return whether this agent belongs to the launch after the run that is over, and is no late standby of it."""
         if not self.may_follow_run:
             return False
-        had_no_room = self.config.min_nodes == self.config.max_nodes and self.config.elastic is None
-        return had_no_room or self.cache.view.member(self.cache.me.node_id) is not None
+        allows_no_standbys = self.config.min_nodes == self.config.max_nodes and self.config.elastic is None
+        return allows_no_standbys or self.cache.view.member(self.cache.me.node_id) is not None
 
     def _run_of_records(self) -> int:
         stored = self.cache.view.stored.get(self.cache.keys.of(RunConfig))
@@ -118,17 +123,20 @@ class Joining:
         for node_id in self.cache.view.unreadable_members():
             if not self._await_silence(node_id, inputs):
                 return
-        doubtful = []
+
+        possibly_alive = []
         for member in self.cache.view.live_members():
-            if (yield from self._expire_if_dead(member, inputs)):
+            expired = yield from self._expire_if_dead(member, inputs)
+            if expired:
                 continue
             if refusal is not None and self._watch_heartbeat(member) and not was_told_to_end(self.cache.view):
                 self.end = refusal
                 return
-            doubtful.append(member.node_id)
-        if doubtful:
-            self.reason = f"{reason}; waiting to see whether these nodes are alive: {', '.join(doubtful)}"
+            possibly_alive.append(member.node_id)
+        if possibly_alive:
+            self.reason = f"{reason}; waiting to see whether these nodes are alive: {', '.join(possibly_alive)}"
             return
+
         yield from self.cache.clear()
         self.reason = "cleared the records of an earlier run with this id"
 
@@ -141,22 +149,24 @@ class Joining:
             return True
         if member.incarnation == cache.me.incarnation:
             return True  # an earlier write succeeded, but its answer was lost
-        if (yield from self._expire_if_dead(member, inputs)):
+        expired = yield from self._expire_if_dead(member, inputs)
+        if expired:
             return True
-        where = f"pid {member.pid} on host {member.host} ({member.address})"
+
+        owner = f"pid {member.pid} on host {member.host} ({member.address})"
         if self._watch_heartbeat(member):
             self._refuse(
                 ExitCode.BAD_CONFIGURATION,
-                f"node_id {member.node_id!r} is in use by a live agent: {where}. "
-                "Give each agent its own, for example --rdzv-conf=node_id=NAME",
+                f"node_id {member.node_id!r} is in use by a live agent: {owner}. "
+                "Give each agent a unique one, for example --rdzv-conf=node_id=NAME",
             )
-        self.reason = f"node_id {member.node_id!r} is registered by {where}; waiting to see whether it is alive"
+        self.reason = f"node_id {member.node_id!r} is registered by {owner}; waiting to see whether it is alive"
         return False
 
     def _await_silence(self, node_id: str, inputs: Inputs) -> bool:
         """Wait for an unreadable registration, which a live agent would repair with its next heartbeat. Return whether
         no live agent belongs to it."""
-        self.reason = f"the registration of {node_id} can not be read; waiting to see whether it is alive"
+        self.reason = f"the registration of {node_id} cannot be read; waiting to see whether it is alive"
         return not self.cache.leases.may_be_alive(node_id, inputs.now_ms)
 
     def _watch_heartbeat(self, member: Member) -> bool:
@@ -164,13 +174,14 @@ class Joining:
         if not self.cache.has_lease_of(member.node_id):
             return False
         counter = self.cache.leases.seen(member.node_id).lease.counter
-        return counter > self._first_counter.setdefault(member.incarnation, counter)
+        first_counter = self._first_counter.setdefault(member.incarnation, counter)
+        return counter > first_counter
 
     def _expire_if_dead(self, member: Member, inputs: Inputs) -> Asked:
         """Declare a member lost if its process has certainly ended or its lease has expired. Return whether it was."""
         cache = self.cache
         if self.process_is_dead(member):
-            return (yield from cache.give_up(member, "its process has ended"))
+            return (yield from cache.give_up(member, "its agent process exited"))
         if cache.leases.is_over(member.node_id, inputs.now_ms):
             return (yield from cache.give_up_silent(member, inputs.now_ms))
         return False
@@ -185,19 +196,23 @@ class Joining:
     def _register(self, inputs: Inputs) -> Requests:
         """Write the registration, the first heartbeat and, for the first agent, the configuration together."""
         cache = self.cache
-        keys = self.cache.keys
-        me = self.cache.me
+        keys = cache.keys
+        me = cache.me
         gone = cache.view.gone(me.node_id)
         if me.incarnation == self._used or (gone is not None and gone.incarnation == me.incarnation):
-            cache.me = me = replace(me, incarnation=self.new_incarnation())
+            me = replace(me, incarnation=self.new_incarnation())
+            cache.me = me
+
         fence = RegistrationFence(node_id=me.node_id, incarnation=me.incarnation)
         puts = [cache.put(me), cache.put(fence), cache.beat(inputs)]
         if cache.view.config is None:
             puts.append(cache.put(self.config))
+
         self.tried = True
         cache.wants_all_leases = False
-        unchanged = (cache.view.unchanged(keys.of(Member, me.node_id)), cache.view.unchanged(keys.of(RunConfig)))
-        yield from cache.write(*puts, compares=unchanged)
+        compares = (cache.view.unchanged(keys.of(Member, me.node_id)), cache.view.unchanged(keys.of(RunConfig)))
+        yield from cache.write(*puts, compares=compares)
+
         if cache.view.is_live(me.node_id, me.incarnation):
             cache.registered = True
             self.run = self._run_of_records()
@@ -213,22 +228,25 @@ class Joining:
         """
         if self.is_admitted:
             return
+
         view = self.cache.view
         me = self.cache.me
         plan = view.newest_plan()
-        ahead = list(takewhile(lambda member: member.node_id != me.node_id, view.usable()))
-        limit = self.config.max_nodes
-        active = plan is not None and plan.slot_of(me.node_id, me.incarnation) is not None
-        watched = {m.node_id for m in self.cache.watched()}
-        alive = [m for m in ahead if m.node_id not in watched or self._watch_heartbeat(m)]
-        if active or len(ahead) < limit:
+        earlier_members = list(takewhile(lambda member: member.node_id != me.node_id, view.usable()))
+        max_nodes = self.config.max_nodes
+        has_slot = plan is not None and plan.slot_of(me.node_id, me.incarnation) is not None
+        watched = {peer.node_id for peer in self.cache.watched()}
+        alive = [peer for peer in earlier_members if peer.node_id not in watched or self._watch_heartbeat(peer)]
+
+        if has_slot or len(earlier_members) < max_nodes:
             self._admitted = True
-        if self._admitted or len(alive) < limit:
+        if self._admitted or len(alive) < max_nodes:
             return
+
+        node_ids = ", ".join(peer.node_id for peer in alive)
         reason = (
-            f"this run takes {counted(limit, 'agent')} at most (--nnodes) and already has "
-            f"{', '.join(m.node_id for m in alive)}. End one of them, or start the run with a larger MAX in "
-            "--nnodes=MIN:MAX"
+            f"this run allows at most {counted(max_nodes, 'agent')} (--nnodes) and already has {node_ids}. "
+            "Stop one of them, or start the run with a larger MAX in --nnodes=MIN:MAX"
         )
         yield from self.cache.resign("refused", reason, planned=False)
         self._refuse(ExitCode.BAD_CONFIGURATION, reason)
@@ -239,11 +257,11 @@ def end_of_run(view: View) -> End:
     finished = view.finished
     plan = view.newest_plan()
     if finished is not None:
+        reason = finished.reason
         if finished.files is not None:
-            result = files_result(view, finished.files)
-        else:
-            result = ""
-        return End(exit_code=finished.exit_code, reason=finished.reason + result, run_over=True)
+            reason += files_result(view, finished.files)
+        return End(exit_code=finished.exit_code, reason=reason, run_over=True)
+
     assert plan is not None and plan.action == "stop"
     stop = view.stop_request()
     return End(
@@ -262,7 +280,8 @@ def config_difference(mine: RunConfig, theirs: RunConfig | None) -> str:
     """
     if theirs is None:
         return ""
-    names = {
+
+    labels = {
         "min_nodes": "--nnodes (MIN)",
         "max_nodes": "--nnodes (MAX)",
         "local_world_size": "--nproc-per-node",
@@ -270,21 +289,28 @@ def config_difference(mine: RunConfig, theirs: RunConfig | None) -> str:
         "heartbeat_interval_ms": "heartbeat.interval_s (ms)",
         "heartbeat_timeout_ms": "heartbeat.timeout_s (ms)",
     }
-    sides = (f"{mine.written_by} has", "the run has")
-    found = [
-        f"{label}: {sides[0]} {getattr(mine, name)!r}, {sides[1]} {getattr(theirs, name)!r}"
-        for name, label in names.items()
-        if getattr(mine, name) != getattr(theirs, name)
-    ]
-    if (mine.policy is None) != (theirs.policy is None):
-        has = ("no", "a") if mine.policy is None else ("a", "no")
-        found.append(f"{sides[0]} {has[0]} policy file, {sides[1]} {has[1]} policy file")
-    elif mine.policy is not None and theirs.policy is not None and mine.policy != theirs.policy:
-        lines = diff_policies(json.loads(mine.policy), json.loads(theirs.policy), sides)
-        found += [f"policy {line}" for line in lines] or ["policy text differs"]
-    if not found:
+    node_has = f"{mine.written_by} has"
+    run_has = "the run has"
+    differences = []
+    for name, label in labels.items():
+        node_value = getattr(mine, name)
+        run_value = getattr(theirs, name)
+        if node_value != run_value:
+            differences.append(f"{label}: {node_has} {node_value!r}, {run_has} {run_value!r}")
+
+    if mine.policy != theirs.policy:
+        if mine.policy is None:
+            differences.append(f"{node_has} no policy file, {run_has} a policy file")
+        elif theirs.policy is None:
+            differences.append(f"{node_has} a policy file, {run_has} no policy file")
+        else:
+            lines = diff_policies(json.loads(mine.policy), json.loads(theirs.policy), (node_has, run_has))
+            differences += [f"policy {line}" for line in lines] or ["policy text differs"]
+
+    if not differences:
         return ""
     return (
-        f"node {mine.written_by!r} has other settings than the run that {theirs.written_by!r} began: "
-        f"{'; '.join(found)}. Start every agent with the same options and the same policy file"
+        f"the settings of node {mine.written_by!r} differ from those of the run "
+        f"that {theirs.written_by!r} started: "
+        f"{'; '.join(differences)}. Start every agent with the same options and the same policy file"
     )

@@ -18,7 +18,9 @@ from lmres.store.api import StoreEntry
 
 MAX_POINTS = 40
 """The length of the trail in a lease."""
-MAX_FINITE, MAX_GAPS, MAX_ABANDONED = 40, 4, 10
+MAX_FINITE = 40
+MAX_GAPS = 4
+MAX_ABANDONED = 10
 """The points of the losses in a lease. Together they are about as long as the trail."""
 
 
@@ -54,14 +56,14 @@ class LeaseTable:
         """Take in leases that were read together, each with its node id."""
         self._forgive_gap(now_ms)
         for node_id, entry in entries:
-            seen = self._seen.get(node_id)
-            if seen is not None and seen.revision == entry.mod_revision:
+            previous = self._seen.get(node_id)
+            if previous is not None and previous.revision == entry.mod_revision:
                 continue
             try:
                 lease = decode(Lease, entry.value)
             except RecordError:
-                if seen is not None:
-                    seen.revision = entry.mod_revision  # a damaged lease is no heartbeat, but compares need this
+                if previous is not None:
+                    previous.revision = entry.mod_revision  # a damaged lease is no heartbeat, but compares need this
                     continue
                 lease = _NOTHING.lease
             self._seen[node_id] = SeenLease(lease=lease, revision=entry.mod_revision, moved_ms=now_ms, heard_ms=now_ms)
@@ -76,9 +78,12 @@ class LeaseTable:
 
         An outage ends with a slow answer, so it appears as two such times.
         """
-        gap_ms = now_ms - self._looked_ms if self._looked_ms is not None else 0
         if self._looked_ms is None:
+            gap_ms = 0
             self._resumed_ms = now_ms
+        else:
+            gap_ms = now_ms - self._looked_ms
+
         if gap_ms > self.interval_ms + self.interval_ms // 2:
             missed_ms = gap_ms - self.interval_ms
             self._missed_ms += missed_ms
@@ -96,7 +101,8 @@ class LeaseTable:
 
     def kept(self, node_ids: Iterable[str]) -> list[VaultSummary]:
         """Return what the vaults of these nodes keep, as far as their leases say it."""
-        return [found for node_id in node_ids if (found := self.seen(node_id).lease.keeping) is not None]
+        summaries = (self.seen(node_id).lease.keeping for node_id in node_ids)
+        return [summary for summary in summaries if summary is not None]
 
     def heard_since_gap(self, node_id: str) -> bool:
         """Return whether the node has sent a heartbeat since this agent could read again.
@@ -127,8 +133,10 @@ class LeaseTable:
 
     def next_expiry_ms(self, node_ids: Iterable[str], now_ms: int) -> int:
         """Return the time until the first of these leases expires, or the timeout if none is known."""
-        left = [self.timeout_ms - self.quiet_ms(n, now_ms) for n in node_ids if n in self._seen]
-        return max(0, min(left, default=self.timeout_ms))
+        remaining_ms = [
+            self.timeout_ms - self.quiet_ms(node_id, now_ms) for node_id in node_ids if node_id in self._seen
+        ]
+        return max(0, min(remaining_ms, default=self.timeout_ms))
 
 
 def extended(trail: tuple[Point, ...], time: float, step: int | None) -> tuple[Point, ...]:
@@ -137,63 +145,86 @@ def extended(trail: tuple[Point, ...], time: float, step: int | None) -> tuple[P
     A full trail loses the point that makes the smallest triangle with its neighbours (the rule of Visvalingam and
     Whyatt). So both ends stay, and so do the largest pauses, changes of speed and steps back.
     """
-    if not step or (trail and trail[-1][1] == step):
+    if not step:
         return trail
+    if trail:
+        _, last_step = trail[-1]
+        if last_step == step:
+            return trail
+
     points = [*trail, (time, step)]
 
-    def area(at: int) -> float:
-        (t0, s0), (t1, s1), (t2, s2) = points[at - 1 : at + 2]
+    def area(index: int) -> float:
+        (t0, s0), (t1, s1), (t2, s2) = points[index - 1 : index + 2]
         return abs((t1 - t0) * (s2 - s0) - (t2 - t0) * (s1 - s0))
 
     if len(points) > MAX_POINTS:
-        del points[min(range(1, len(points) - 1), key=area)]
+        least_significant = min(range(1, len(points) - 1), key=area)
+        del points[least_significant]
     return tuple(points)
 
 
 def with_losses(curve: LossCurve | None, generation: int, told: Losses) -> LossCurve:
     """Return the curve with what a worker of this generation has sent."""
     curve = curve or LossCurve()
-    losses = enumerate(map(_rounded, told.losses), told.step - len(told.losses) + 1)
-    points, left = split_abandoned([*curve.points, *(LossPoint(generation, *each) for each in losses)])
-    abandoned = (*curve.abandoned, *_thinned(left, MAX_ABANDONED - MAX_GAPS))[-MAX_ABANDONED:]
+    first_step = told.step - len(told.losses) + 1
+    new_points = [LossPoint(generation, step, _rounded(loss)) for step, loss in enumerate(told.losses, first_step)]
+
+    points, rolled_back = split_abandoned([*curve.points, *new_points])
+    newly_abandoned = _thinned(rolled_back, MAX_ABANDONED - MAX_GAPS)
+    abandoned = (*curve.abandoned, *newly_abandoned)[-MAX_ABANDONED:]
     return LossCurve(points=_thinned(points, MAX_FINITE), abandoned=abandoned, update=_rounded(told.update))
 
 
 def split_abandoned(points: Sequence[LossPoint]) -> tuple[list[LossPoint], list[LossPoint]]:
     """Return the points that count, and those from which the run has gone back. ``points``: the oldest first."""
-    counting: list[LossPoint] = []
+    valid: list[LossPoint] = []
     abandoned: list[LossPoint] = []
     for point in reversed(points):
-        (abandoned if counting and point.step >= counting[-1].step else counting).append(point)
-    return counting[::-1], abandoned[::-1]
+        if valid and point.step >= valid[-1].step:
+            abandoned.append(point)
+        else:
+            valid.append(point)
+    return valid[::-1], abandoned[::-1]
 
 
 def _rounded(number: float | None) -> float | None:
-    short = math.nan if number is None else float(f"{number:.4g}")
-    return short if math.isfinite(short) else None
+    if number is None:
+        return None
+    rounded = float(f"{number:.4g}")
+    return rounded if math.isfinite(rounded) else None
 
 
 def _thinned(points: Sequence[LossPoint], most: int) -> tuple[LossPoint, ...]:
     """Points without a loss have a limit of their own, so that neither kind can displace the other."""
-    finite = [p for p in points if p.loss is not None]
-    gaps = [p for p in points if p.loss is None]
-    return tuple(sorted((*_outline(finite, most), *_outline(gaps, MAX_GAPS)), key=lambda point: point.step))
+    finite = [point for point in points if point.loss is not None]
+    gaps = [point for point in points if point.loss is None]
+    selected = _outline(finite, most) + _outline(gaps, MAX_GAPS)
+    return tuple(sorted(selected, key=lambda point: point.step))
 
 
 def _outline(points: list[LossPoint], most: int) -> list[LossPoint]:
     """Drop points by the rule of the trail (``extended``), until ``most`` are left. Each triangle counts as at
     least as wide as an average one, so a spike of a single step stays in a run of any length."""
 
-    def area(at: int) -> float:
-        if not 0 < at < len(points) - 1:
+    def area(index: int) -> float:
+        if not 0 < index < len(points) - 1:
             return math.inf
-        (s0, l0), (s1, l1), (s2, l2) = ((p.step, math.asinh(p.loss or 0.0)) for p in points[at - 1 : at + 2])
-        height = abs(l1 - l0 - (l2 - l0) * (s1 - s0) / (s2 - s0)) + 1e-12  # a flat line is thinned evenly
-        return height * (s2 - s0 + 2 * (points[-1].step - points[0].step) / most)
+        left, middle, right = points[index - 1 : index + 2]
+        left_y = math.asinh(left.loss or 0.0)
+        middle_y = math.asinh(middle.loss or 0.0)
+        right_y = math.asinh(right.loss or 0.0)
 
-    areas = [area(at) for at in range(len(points))]
+        width = right.step - left.step
+        interpolated_rise = (right_y - left_y) * (middle.step - left.step) / width
+        height = abs(middle_y - left_y - interpolated_rise) + 1e-12  # a flat line is thinned evenly
+        average_width = 2 * (points[-1].step - points[0].step) / most
+        return height * (width + average_width)
+
+    areas = [area(index) for index in range(len(points))]
     while len(points) > most:
-        at = areas.index(min(areas))
-        del points[at], areas[at]
-        areas[at - 1 : at + 1] = area(at - 1), area(at)
+        index = areas.index(min(areas))
+        del points[index]
+        del areas[index]
+        areas[index - 1 : index + 1] = [area(index - 1), area(index)]
     return points

@@ -30,10 +30,18 @@ class Level:
 
 
 LEVELS = {
-    "exact": Level(True, "the state of step {}", "recovered in"),
-    "state": Level(True, "the state of step {}, but not exactly,", "recovered, but not exactly, in"),
-    "own_checkpoint": Level(False, "its own checkpoint (step {})", "restarted from the program's own checkpoint in"),
-    "start": Level(False, "its beginning", "restarted from the beginning in"),
+    "exact": Level(is_restored=True, continues_from="the state of step {}", done="recovered in"),
+    "state": Level(
+        is_restored=True,
+        continues_from="the state of step {}, but not exactly,",
+        done="recovered, but not exactly, in",
+    ),
+    "own_checkpoint": Level(
+        is_restored=False,
+        continues_from="its own checkpoint (step {})",
+        done="restarted from the program's own checkpoint in",
+    ),
+    "start": Level(is_restored=False, continues_from="the beginning", done="restarted from the beginning in"),
 }
 """The best comes first."""
 RESTORED = tuple(name for name, level in LEVELS.items() if level.is_restored)
@@ -42,7 +50,7 @@ VERIFIED = ("weights", "batches", "none")
 MAX_REASON = 2000
 """Characters of a text that another process wrote."""
 ResumeMessage = FirstStep | LevelReached | ProofEnded | ProgramBegan
-NOT_REPORTED = "the workers have not reported where they went on"
+NOT_REPORTED = "the workers did not report which step they resumed from"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -83,17 +91,17 @@ def steps_made(plans: Sequence[Plan]) -> int:
 
     That failure is an earlier one if the attempts since then have made no step. ``plans``: oldest first.
     """
-    made = 0
-    newer = None
+    completed_steps = 0
+    next_plan = None
     for plan in reversed(plans):
-        if newer is not None and newer.steps_made > plan.recovery_step:
+        if next_plan is not None and next_plan.steps_made > plan.recovery_step:
             break
-        counted = max(plan.steps_made, plan.fallback.steps_made)
+        plan_steps = max(plan.steps_made, plan.fallback.steps_made)
         if plan.cause is not None and plan.cause.least_step is not None:
-            counted = min(counted, plan.cause.least_step)
-        made = max(made, counted, plan.recovery_step)
-        newer = plan
-    return made
+            plan_steps = min(plan_steps, plan.cause.least_step)
+        completed_steps = max(completed_steps, plan_steps, plan.recovery_step)
+        next_plan = plan
+    return completed_steps
 
 
 class Attempt:
@@ -108,7 +116,10 @@ class Attempt:
         self.stepped: set[int] = set()
         """The ranks that have completed a step."""
         self._begins_again = self.plan.fallback.begins_again and not is_replica
-        self._why = "no replica has the training state" if is_replica else self.plan.fallback.reason or self.plan.reason
+        if is_replica:
+            self._why = "no replica has the training state"
+        else:
+            self._why = self.plan.fallback.reason or self.plan.reason
         self._said: Continuation | None = None
         self._verified = "none"
         self._proved_by: str | None = None
@@ -125,30 +136,36 @@ class Attempt:
             case ProofEnded():
                 self._proved_by = plain_text(message.way[:MAX_REASON])
             case ProgramBegan() if self.made or self._begins_again:
-                self._lower("own_checkpoint" if message.loaded else "start", message.step, self._why)
+                level = "own_checkpoint" if message.loaded else "start"
+                self._lower(level, message.step, self._why)
 
     def ended_without_step(self) -> None:
         """Note that the restored workers have only run the part after the loop."""
-        self._lower("state", max(self.made, self.plan.recovery_step), "no step was left, so nothing was compared")
+        step = max(self.made, self.plan.recovery_step)
+        self._lower("state", step, "no step was left to run, so the resume could not be verified")
 
     def _lower(self, level: str, step: int, reason: str) -> None:
-        said = self._said
-        if said is None or depth(level) > depth(said.level):
-            step = step if said is None else min(step, said.step)  # a later message may name a later step
-            self._said = Continuation(level=level, step=step, reason=reason, steps_lost=max(0, self.made - step))
+        previous = self._said
+        if previous is not None:
+            if depth(level) <= depth(previous.level):
+                return
+            step = min(step, previous.step)  # a later message may name a later step
+        self._said = Continuation(level=level, step=step, reason=reason, steps_lost=max(0, self.made - step))
 
     @property
     def continuation(self) -> Continuation:
         """Where training goes on, as far as is known now."""
-        if self._said is not None:
-            if self._said.level == "exact":
-                said = replace(self._said, proved_by=self._proved_by)
-            else:
-                said = self._said
-            if said.level in RESTORED:
-                return replace(said, verified=self._verified)
-            return said
+        result = self._said
+        if result is not None:
+            if result.level == "exact":
+                result = replace(result, proved_by=self._proved_by)
+            if result.level in RESTORED:
+                result = replace(result, verified=self._verified)
+            return result
+
         if self._begins_again:
             reason = f"{self._why}; {NOT_REPORTED}, so all steps count as lost"
             return Continuation(level="start", reason=reason, steps_lost=self.made)
-        return Continuation(level="", reason=NOT_REPORTED if self.made else "no step was reported before the failure")
+        if self.made:
+            return Continuation(level="", reason=NOT_REPORTED)
+        return Continuation(level="", reason="no step was reported before the failure")

@@ -39,34 +39,39 @@ def allowed_ms(generation_ms: int, steps: int, kept: Iterable[VaultSummary] = ()
 
     ``kept``: what the vaults of the active nodes report. ``beyond``: the steps that follow the saved one.
     """
-    round_s = max((round_limit_s(each.state_bytes, each.safe_after_s) for each in kept), default=0.0)
+    replication_s = max((round_limit_s(summary.state_bytes, summary.safe_after_s) for summary in kept), default=0.0)
     step_ms = generation_ms // steps if steps > 0 else 0
     stopping_ms = min(max(PAUSE_MS, PAUSE_STEPS * step_ms), MAX_PAUSE_MS)
-    return stopping_ms + beyond * step_ms + round(STATE_ROUNDS * round_s * 1000)
+    snapshot_ms = round(STATE_ROUNDS * replication_s * 1000)
+    return stopping_ms + beyond * step_ms + snapshot_ms
 
 
 def target(view: View, plan: Plan) -> int:
     """Return the step at whose boundary all workers pause. It is the next boundary until all limits are published."""
     reports = _reports(view, plan).values()
-    reaches = [p.reach for p in reports if p is not None]
-    if reaches and len(reaches) == len(reports):
-        return max(reaches)
+    step_limits = [report.reach for report in reports if report is not None]
+    if step_limits and len(step_limits) == len(reports):
+        return max(step_limits)
     return NEXT_BOUNDARY
 
 
 def is_possible(view: View, plan: Plan) -> bool:
     """Return whether the group has workers and no agent has reported that its workers can not pause."""
-    return bool(plan.parts or view.formed(plan.generation)) and not problem(view, plan)
+    has_workers = bool(plan.parts or view.formed(plan.generation))
+    return has_workers and not problem(view, plan)
 
 
 def problem(view: View, plan: Plan) -> str:
     """Return why the workers of some node can not pause, or ""."""
-    return next((p.problem for p in _reports(view, plan).values() if p is not None and p.problem), "")
+    for report in _reports(view, plan).values():
+        if report is not None and report.problem:
+            return report.problem
+    return ""
 
 
 def reach(view: View, plan: Plan) -> int:
     """Return the highest limit that an agent has published, 0 if none has."""
-    return max((p.reach for _, p in view.under(Paused, plan.generation)), default=0)
+    return max((report.reach for _, report in view.under(Paused, plan.generation)), default=0)
 
 
 def moving(view: View, plan: Plan) -> tuple[str, ...]:
@@ -79,13 +84,18 @@ def _reports(view: View, plan: Plan) -> dict[str, Paused | None]:
     """Return the report of each live node whose workers have not finished. Of replicas only those that train count."""
     if plan.parts:
         groups = set(training(view))
-        nodes = [n.node_id for n in plan.active if group_of(view, n.node_id) in groups]
+        node_ids = [node.node_id for node in plan.active if group_of(view, node.node_id) in groups]
     else:
-        live = (n.node_id for n in plan.active if view.is_live(n.node_id, n.incarnation))
-        nodes = [node_id for node_id in live if view.current(Done, plan.generation, node_id) is None]
-    found = {}
-    for node_id in nodes:
+        live = (node.node_id for node in plan.active if view.is_live(node.node_id, node.incarnation))
+        node_ids = [node_id for node_id in live if view.current(Done, plan.generation, node_id) is None]
+
+    reports: dict[str, Paused | None] = {}
+    for node_id in node_ids:
         group = group_of(view, node_id)
-        report = view.current(Paused, plan.generation if group is None else plan.generations[group], node_id)
-        found[node_id] = report if report is not None and (report.reach or report.problem) else None
-    return found
+        generation = plan.generation if group is None else plan.generations[group]
+        report = view.current(Paused, generation, node_id)
+        if report is not None and (report.reach or report.problem):
+            reports[node_id] = report
+        else:
+            reports[node_id] = None
+    return reports

@@ -66,20 +66,19 @@ def speaks_of_death(how: Break, answer: PeerAnswer) -> bool:
 
 def neighbours(members: Sequence[Member], me: Member) -> tuple[Member, ...]:
     """Return the next members in the ring that listen, to which this one connects. Empty if it is no member."""
-    if not any(m.incarnation == me.incarnation for m in members):
+    if not any(member.incarnation == me.incarnation for member in members):
         return ()
-    ring = sorted((m for m in members if m.pulse_port), key=lambda m: m.incarnation)
-    after = [m for m in ring if m.incarnation > me.incarnation]
-    before = [m for m in ring if m.incarnation < me.incarnation]
-    return tuple((after + before)[:NEIGHBOURS])
+    ring = sorted((member for member in members if member.pulse_port), key=lambda member: member.incarnation)
+    successors = [member for member in ring if member.incarnation > me.incarnation]
+    predecessors = [member for member in ring if member.incarnation < me.incarnation]
+    return tuple((successors + predecessors)[:NEIGHBOURS])
 
 
 def loss_reason(quiet_ms: int, witnesses: Sequence[str]) -> str:
+    reason = f"no heartbeat for {quiet_ms / 1000:.1f} s"
     if witnesses:
-        closed = f"connections to it closed (seen by {', '.join(witnesses)}) and "
-    else:
-        closed = ""
-    return f"{closed}no heartbeat for {quiet_ms / 1000:.1f} s"
+        return f"connections to it closed (seen by {', '.join(witnesses)}) and {reason}"
+    return reason
 
 
 @dataclass(slots=True)
@@ -90,9 +89,9 @@ class PeerLossTracker:
 
     def observe(self, view: View, leases: LeaseTable, now_ms: int) -> None:
         """Remember when each report was first seen, without the time in which this agent could not read the store."""
-        attended_ms = leases.attended_ms(now_ms)
-        standing = [revision for subject in view.peer_losses() for revision in _standing(view, leases, subject)]
-        self._since = {revision: self._since.get(revision, attended_ms) for revision in standing}
+        online_ms = leases.attended_ms(now_ms)
+        revisions = [revision for node_id in view.peer_losses() for revision in _standing(view, leases, node_id)]
+        self._since = {revision: self._since.get(revision, online_ms) for revision in revisions}
 
     def find(self, view: View, leases: LeaseTable, member: Member, now_ms: int) -> tuple[str, ...]:
         """Return the witnesses if this member is lost, else none."""
@@ -104,20 +103,27 @@ class PeerLossTracker:
         """Return the time until one of these members may be found lost, None if there is no report on any."""
         if not self._since:
             return None
-        left = [self._left_ms(view, leases, m, now_ms) for m in members]
-        return min((ms for ms in left if ms is not None), default=None)
+        delays_ms = [self._left_ms(view, leases, member, now_ms) for member in members]
+        return min((delay_ms for delay_ms in delays_ms if delay_ms is not None), default=None)
 
     def _left_ms(self, view: View, leases: LeaseTable, member: Member, now_ms: int) -> int | None:
-        notes = _standing(view, leases, member.node_id)
+        reports = _standing(view, leases, member.node_id)
         needed = needed_witnesses(view)
-        refused = sum(report.refused for report in notes.values())
-        if len(notes) < needed or not (refused >= needed or leases.heard_since_gap(member.node_id)):
+        if len(reports) < needed:
             return None
-        attended_ms = leases.attended_ms(now_ms)
-        waited_ms = attended_ms - min(self._since.get(revision, attended_ms) for revision in notes)
+        refusals = sum(1 for report in reports.values() if report.refused)
+        if refusals < needed and not leases.heard_since_gap(member.node_id):
+            return None
+
+        online_ms = leases.attended_ms(now_ms)
+        first_report_ms = min(self._since.get(revision, online_ms) for revision in reports)
+        report_wait_ms = leases.interval_ms - (online_ms - first_report_ms)
+
+        missed_heartbeats = 2 if needed < WITNESSES else 1
         # Half an interval is added, because heartbeats arrive late by the time of a request.
-        late_ms = (2 if needed < WITNESSES else 1) * leases.interval_ms + leases.interval_ms // 2
-        return max(leases.interval_ms - waited_ms, late_ms - leases.quiet_ms(member.node_id, now_ms), 0)
+        required_silence_ms = missed_heartbeats * leases.interval_ms + leases.interval_ms // 2
+        silence_wait_ms = required_silence_ms - leases.quiet_ms(member.node_id, now_ms)
+        return max(report_wait_ms, silence_wait_ms, 0)
 
 
 def needed_witnesses(view: View) -> int:
@@ -127,5 +133,6 @@ def needed_witnesses(view: View) -> int:
 
 def _standing(view: View, leases: LeaseTable, node_id: str) -> dict[int, PeerLoss]:
     """Return the reports of live witnesses that are newer than the member's last heartbeat, by their revision."""
-    beat = leases.seen(node_id).revision
-    return {revision: report for revision, report in view.peer_losses().get(node_id, {}).items() if revision > beat}
+    heartbeat_revision = leases.seen(node_id).revision
+    reports = view.peer_losses().get(node_id, {})
+    return {revision: report for revision, report in reports.items() if revision > heartbeat_revision}

@@ -85,17 +85,20 @@ class Cause:
         """Return the rank or node and what happened to it, in one line."""
         if not self.node_id or self.suspects or self.trouble:  # the detail names them
             return plain_text(self.detail)
+
         if self.rank is not None:
-            place = f"rank {self.rank} on {self.node_id}"
+            location = f"rank {self.rank} on {self.node_id}"
         else:
-            place = f"node {self.node_id}"
-        is_ours = self.exception is not None and self.exception.type_name.startswith("lmres.errors.")
-        when = "; last seen at" if self.failure_class == "node_lost" else " after"  # it may have gone further
-        if self.step is not None and not is_ours:
-            step = f"{when} step {self.step}"
+            location = f"node {self.node_id}"
+
+        is_lmres_error = self.exception is not None and self.exception.type_name.startswith("lmres.errors.")
+        if self.step is None or is_lmres_error:
+            step_suffix = ""
+        elif self.failure_class == "node_lost":  # it may have gone further
+            step_suffix = f"; last seen at step {self.step}"
         else:
-            step = ""
-        return plain_text(f"{place} (host {self.host}): {self.detail}{step}")
+            step_suffix = f" after step {self.step}"
+        return plain_text(f"{location} (host {self.host}): {self.detail}{step_suffix}")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -279,20 +282,26 @@ class Plan:
     time: float | None = None
 
     def __post_init__(self) -> None:
-        slots = [s.slot for s in self.active]
+        slots = [node.slot for node in self.active]
         if not slots:
             raise ValueError(f"plan {self.generation}: has no active node")
         if slots != list(range(len(slots))):
             raise ValueError(f"plan {self.generation}: slots must be 0 to {len(slots) - 1} in order, found {slots}")
-        held = [s.node_id for s in self.active if s.node_id]
-        if len(set(held)) != len(held):
+
+        node_ids = [node.node_id for node in self.active if node.node_id]
+        if len(set(node_ids)) != len(node_ids):
             raise ValueError(f"plan {self.generation}: a node holds two slots")
         if self.generation != self.from_generation + 1 and self.group is None:
             raise ValueError(f"plan {self.generation}: must follow generation {self.generation - 1}")
-        sizes = {len(part.active) * len(self.generations) for part in self.parts if part.generation == self.generation}
-        is_known = all(part.group in range(len(self.generations)) for part in self.parts)
-        if (self.parts or self.generations) and (sizes != {len(slots)} or not is_known):
-            raise ValueError(f"plan {self.generation}: its parts do not fit its groups")
+
+        group_count = len(self.generations)
+        total_sizes = {len(part.active) * group_count for part in self.parts if part.generation == self.generation}
+        groups_exist = all(part.group in range(group_count) for part in self.parts)
+        parts_match = total_sizes == {len(slots)} and groups_exist
+        if (self.parts or self.generations) and not parts_match:
+            raise ValueError(
+                f"plan {self.generation}: its parts do not match the number and size of its replica groups"
+            )
 
     @property
     def first_slot(self) -> int:
@@ -303,10 +312,13 @@ class Plan:
     def repeats_abandoned_steps(self) -> bool:
         """Whether steps after the restored one were made before, in a way that the run has gone back from."""
         restored = (self.recovery_step, self.recovery_origin)
-        return self.recovery_step > 0 and any(restored <= (doubt.step, doubt.origin) for doubt in self.doubts)
+        return self.recovery_step > 0 and any(restored <= (suspect.step, suspect.origin) for suspect in self.doubts)
 
     def slot_of(self, node_id: str, incarnation: str) -> int | None:
-        return next((n.slot for n in self.active if n.node_id == node_id and n.incarnation == incarnation), None)
+        for node in self.active:
+            if node.node_id == node_id and node.incarnation == incarnation:
+                return node.slot
+        return None
 
     def active_map(self) -> dict[str, str]:
-        return {str(n.slot): n.node_id for n in self.active if n.node_id}
+        return {str(node.slot): node.node_id for node in self.active if node.node_id}

@@ -65,7 +65,8 @@ KINDS: dict[str, type] = {}
 def declare(key: str, kind: type, *, is_lasting: bool = False) -> None:
     """Declare the key of a record class, with the names of its fields in braces."""
     path = key.partition("/{")[0]
-    PLACES[kind] = KeyPattern(path=path, parts=tuple(re.findall(r"\{(\w+)\}", key)), is_lasting=is_lasting)
+    parts = tuple(re.findall(r"\{(\w+)\}", key))
+    PLACES[kind] = KeyPattern(path=path, parts=parts, is_lasting=is_lasting)
     KINDS[path] = kind
 
 
@@ -73,20 +74,21 @@ def declare(key: str, kind: type, *, is_lasting: bool = False) -> None:
 def stored(key: str, *, is_lasting: bool = False) -> Callable[[type[T]], type[T]]:
     """Make a class a frozen dataclass, and declare its key."""
 
-    def make(body: type[T]) -> type[T]:
-        kind = dataclass(frozen=True, slots=True, kw_only=True)(body)
+    def decorate(cls: type[T]) -> type[T]:
+        kind = dataclass(frozen=True, slots=True, kw_only=True)(cls)
         declare(key, kind, is_lasting=is_lasting)
         return kind
 
-    return make
+    return decorate
 
 
 @lru_cache(maxsize=32_768)  # a decision asks for several keys of each node, again and again
 def _path(kind: type, parts: tuple[str | int, ...]) -> str:
     """Return the key below the run's folder."""
-    place = PLACES[kind]
-    path = "/".join((place.path, *(p if isinstance(p, str) else f"{p:08d}" for p in parts)))
-    if len(parts) == len(place.parts):
+    pattern = PLACES[kind]
+    segments = (part if isinstance(part, str) else f"{part:08d}" for part in parts)
+    path = "/".join((pattern.path, *segments))
+    if len(parts) == len(pattern.parts):
         return path
     return f"{path}/"
 
@@ -140,7 +142,9 @@ class Keys:
         return self.base + _path(kind, parts)
 
     def of_record(self, record: object) -> str:
-        return self.of(type(record), *(getattr(record, part) for part in PLACES[type(record)].parts))
+        kind = type(record)
+        parts = (getattr(record, name) for name in PLACES[kind].parts)
+        return self.of(kind, *parts)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -235,6 +239,8 @@ class Call:
       slot that it ``takes``: their vaults must turn to that group.
     """
 
+    TAG = "Call"
+
     generation: int
     node_id: str = ""
     incarnation: str = ""
@@ -269,6 +275,8 @@ class Removed:
     """The last removal of old records (``removal.py``). ``number`` counts from 1. ``generation``: the newest whose
     details are not kept. ``paths``: the deleted keys below the run's folder; one that ends with "/" is a folder."""
 
+    TAG = "Removed"
+
     number: int
     generation: int
     paths: tuple[str, ...]
@@ -291,6 +299,8 @@ class StopRequest:
 class OwnCheckpoint:
     """The program has ``saved`` a file of its own after a step of this job, or its set-up has ``loaded`` one."""
 
+    TAG = "OwnCheckpoint"
+
     use: Literal["saved", "loaded"]
 
 
@@ -309,6 +319,8 @@ class Rehearsal:
 @stored("reg/declined/{number}")
 class Declined:
     """The rehearsal with this number does not take place, and why."""
+
+    TAG = "Declined"
 
     number: int
     reason: str
@@ -550,6 +562,8 @@ class PeerLoss(OfAgent):
 class Hold:
     """The operator drains or readmits a node; the latest record counts. ``generation``: the newest one at that time."""
 
+    TAG = "Hold"
+
     node_id: str
     kind: Literal["drain", "readmit"]
     generation: int
@@ -640,6 +654,8 @@ class Unprotected:
 class Unsought:
     """Which loop or object the workers of a node can not restore, and what a failure then costs. Empty: none now."""
 
+    TAG = "Unsought"
+
     generation: int
     node_id: str
     warning: str
@@ -660,6 +676,8 @@ class ProgramImports(OfAgent):
 @stored("rep/equipment/{node_id}")
 class Equipment(OfAgent):
     """What should be the same on all hosts, by name: the program's packages, the GPU driver, the active RDMA ports."""
+
+    TAG = "Equipment"
 
     parts: dict[str, str]
 
@@ -736,6 +754,8 @@ class Signalled(OfWorkers):
 class Delivery:
     """The programs may get the signals that were reported up to this revision."""
 
+    TAG = "Delivery"
+
     revision: int
 
 
@@ -781,6 +801,8 @@ class VaultAddress(OfAgent):
 @stored("reg/saved/{generation}/{node_id}")
 class Saved(OfWorkers):
     """Whether this node wrote the states that it had to write to files. ``problem``: why not."""
+
+    TAG = "Saved"
 
     step: int
     origin: int
@@ -839,7 +861,7 @@ class Epoch:
     def __post_init__(self) -> None:
         slots = self.slots
         if list(slots) != sorted(set(slots)):
-            raise ValueError(f"epoch {self.number}: the members must be in the order of their slots, found {slots}")
+            raise ValueError(f"epoch {self.number}: expected members with unique, ascending slots, found {slots}")
 
     @property
     def slots(self) -> tuple[int, ...]:
@@ -859,6 +881,8 @@ class Epoch:
 class Begun:
     """Whether the training has begun, so that a new worker needs the state of another. Until then all replicas wait for
     each other, to begin the program together. Workers write it."""
+
+    TAG = "Begun"
 
     has_begun: bool
 
@@ -881,5 +905,7 @@ class LeaveRequest:
     rehearsal: str = ""
 
 
-DETAILS = tuple(kind for kind, place in PLACES.items() if not place.path.startswith("ctl/") and place.is_of_generation)
+DETAILS = tuple(
+    kind for kind, pattern in PLACES.items() if not pattern.path.startswith("ctl/") and pattern.is_of_generation
+)
 """The classes that are deleted when their generation is old."""

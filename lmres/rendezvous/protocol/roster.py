@@ -12,26 +12,31 @@ from lmres.rendezvous.protocol.records import PLACES, Member, Removed, Roster, R
 from lmres.rendezvous.protocol.view import Stored, View
 
 OTHER_KINDS = tuple(
-    kind for kind, place in PLACES.items() if place.path.startswith("reg/") and kind not in (Member, VaultAddress)
+    kind for kind, pattern in PLACES.items() if pattern.path.startswith("reg/") and kind not in (Member, VaultAddress)
 )
 """The other records of ``reg``. A start has few of them, so they are read as they are."""
 
 
 def roster_of(view: View, plan: Plan) -> Roster:
     """Return the roster for the first plan. ``view``: the complete one that the plan was made from."""
-    members = {m.node_id: m for _, m in view.under(Member)}
+    members = {member.node_id: member for _, member in view.under(Member)}
     active = [members.pop(node.node_id) for node in plan.active if node.node_id]
-    rows = []
-    for m in (*active, *members.values()):
-        at = view.current(VaultAddress, m.node_id)
-        if at is None:
-            vault = None
-        else:
-            vault = ("" if at.address == m.address else at.address, at.port, at.group)
-        domain = "" if m.failure_domain == m.node_id else m.failure_domain
-        rows.append(RosterRow(view.revision_of(Member, m.node_id), m.address, m.pulse_port, domain, vault))
-    others = tuple((m.node_id, m.incarnation) for m in members.values())
-    return Roster(revision=view.revision, others=others, rows=tuple(rows))
+    rows = tuple(_roster_row(view, member) for member in (*active, *members.values()))
+    others = tuple((member.node_id, member.incarnation) for member in members.values())
+    return Roster(revision=view.revision, others=others, rows=rows)
+
+
+def _roster_row(view: View, member: Member) -> RosterRow:
+    vault_address = view.current(VaultAddress, member.node_id)
+    if vault_address is None:
+        vault = None
+    elif vault_address.address == member.address:
+        vault = ("", vault_address.port, vault_address.group)
+    else:
+        vault = (vault_address.address, vault_address.port, vault_address.group)
+
+    domain = "" if member.failure_domain == member.node_id else member.failure_domain
+    return RosterRow(view.revision_of(Member, member.node_id), member.address, member.pulse_port, domain, vault)
 
 
 def usable_roster(view: View) -> Roster | None:
@@ -47,7 +52,8 @@ def usable_roster(view: View) -> Roster | None:
 def _names(view: View, roster: Roster) -> list[tuple[str, str]]:
     plan = view.get(Plan, 1)
     assert plan is not None
-    return [*((node.node_id, node.incarnation) for node in plan.active if node.node_id), *roster.others]
+    active = [(node.node_id, node.incarnation) for node in plan.active if node.node_id]
+    return [*active, *roster.others]
 
 
 def add_members(view: View, roster: Roster) -> None:
@@ -73,7 +79,7 @@ def add_members(view: View, roster: Roster) -> None:
         add(member, row.registered)
         if row.vault is not None:
             address, port, group = row.vault
-            at = VaultAddress(
+            vault_address = VaultAddress(
                 node_id=node_id, incarnation=incarnation, address=address or row.address, port=port, group=group
             )
-            add(at, roster.revision)
+            add(vault_address, roster.revision)

@@ -233,4 +233,4 @@ class Outcome:
 
     def order(self, kind: type[T]) -> T | None:
         """Return the order of this class, or None."""
-        return next((order for order in self.orders if isinstance(order, kind)), None)
+        return next((command for command in self.orders if isinstance(command, kind)), None)

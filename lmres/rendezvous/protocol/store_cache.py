@@ -107,73 +107,95 @@ class StoreCache:
         if self._members == "all":
             return False
         lacks_roster = not self.knows_members and self.view.generation > 0 and usable_roster(self.view) is None
-        return lacks_roster or self.wants_all_leases or (self.registered and self.decider_index() is not None)
+        if lacks_roster or self.wants_all_leases:
+            return True
+        return self.registered and self.decider_index() is not None
 
     def _lacks_members(self) -> bool:
         """Return whether the next request brings registrations that this agent needs."""
-        if self.knows_members or self._needs_registrations():
-            return self._needs_registrations()
-        return self.view.newest_plan() is not None or (self.registered and self._looked_up != self._decider_marks())
+        if self._needs_registrations():
+            return True
+        if self.knows_members:
+            return False
+        if self.view.newest_plan() is not None:
+            return True
+        return self.registered and self._looked_up != self._decider_marks()
 
     def _first_deciders(self) -> tuple[str, ...]:
-        named = self.view.get(records.FirstDeciders)
-        if named is None:
+        record = self.view.get(records.FirstDeciders)
+        if record is None:
             return ()
-        return named.node_ids[:DECIDERS]
+        return record.node_ids[:DECIDERS]
 
     def _decider_marks(self) -> tuple[int, ...]:
         """Return revisions of which one changes if a first decider has another registration."""
-        gone = (self.view.revision_of(Gone, node_id) for node_id in self._first_deciders())
-        return self.view.revision_of(records.FirstDeciders), *gone
+        gone_revisions = (self.view.revision_of(Gone, node_id) for node_id in self._first_deciders())
+        return self.view.revision_of(records.FirstDeciders), *gone_revisions
 
     def _single_keys(self, touched: Iterable[str]) -> list[str]:
         """Return what an agent that does not know all members reads of ``reg``. ``touched``: by the same request."""
         keys = self.keys
-        named = self._first_deciders()
-        found = [keys.of(kind, self.me.node_id) for kind in _OWN]
-        kinds = (Gone,) if self._looked_up == self._decider_marks() else (Gone, Member)
-        found += [keys.of(kind, node_id) for node_id in named for kind in kinds]
-        return list(dict.fromkeys((*found, *(key for key in touched if key.startswith(keys.reg)))))
+        needed_keys = [keys.of(kind, self.me.node_id) for kind in _OWN]
+
+        deciders_changed = self._looked_up != self._decider_marks()
+        for node_id in self._first_deciders():
+            needed_keys.append(keys.of(Gone, node_id))
+            if deciders_changed:
+                needed_keys.append(keys.of(Member, node_id))
+
+        needed_keys += [key for key in touched if key.startswith(keys.reg)]
+        return list(dict.fromkeys(needed_keys))
 
     def _ask(
         self, puts: Sequence[Op], compares: tuple[Compare, ...], *, gets: Iterable[str] = (), more: Iterable[Op] = ()
     ) -> Generator[Txn, TxnResult, tuple[TxnResult, tuple[tuple[StoreEntry, ...], ...]]]:
         """Make one request that also reads ``gets`` and the changes into the view. Also return what ``more`` read."""
         keys = self.keys
-        first = self.view.revision + 1
-        reads_all = self._needs_registrations()
-        reads: list[Op] = [*(Get(key=key) for key in gets), Range(prefix=keys.ctl, min_mod_revision=first)]
+        next_revision = self.view.revision + 1
+        reads_all_registrations = self._needs_registrations()
+        reads: list[Op] = [Get(key=key) for key in gets]
+        reads.append(Range(prefix=keys.ctl, min_mod_revision=next_revision))
+
         roster = None
-        marks = self._looked_up
-        if reads_all or self.knows_members:
-            reads.append(Range(prefix=keys.reg, min_mod_revision=1 if reads_all else first))
+        decider_revisions = self._looked_up
+        if reads_all_registrations:
+            reads.append(Range(prefix=keys.reg, min_mod_revision=1))
+        elif self.knows_members:
+            reads.append(Range(prefix=keys.reg, min_mod_revision=next_revision))
         else:
-            touched = (each.key for each in (*puts, *compares) if isinstance(each, Put | Compare))
-            reads += [Get(key=key) for key in self._single_keys(touched)]
+            touched_keys = (op.key for op in (*puts, *compares) if isinstance(op, Put | Compare))
+            reads += [Get(key=key) for key in self._single_keys(touched_keys)]
             roster = usable_roster(self.view)
-            marks = self._decider_marks()
+            decider_revisions = self._decider_marks()
         if roster is not None:
             reads += [Range(prefix=keys.of(kind)) for kind in OTHER_KINDS]
             reads.append(Range(prefix=keys.reg, min_mod_revision=roster.revision + 1))
-        has_page = self.reads_reports
-        if has_page:
+
+        reads_report_page = self.reads_reports
+        if reads_report_page:
             reads.append(Range(prefix=self.keys.reports, min_mod_revision=self._reports_read + 1, limit=PAGE))
-        every = (*reads, *more)
-        result = yield Txn(compares=compares, success=(*puts, *every), failure=every)
-        is_first = not self.view.stored
+
+        all_reads = (*reads, *more)
+        result = yield Txn(compares=compares, success=(*puts, *all_reads), failure=all_reads)
+
+        is_first_read = not self.view.stored
         for entries in result.reads[: len(reads)]:
             self.view.apply(entries, result.revision)
-        self._looked_up = marks
-        if reads_all:
+        self._looked_up = decider_revisions
+        if reads_all_registrations:
             self._members = "all"
         elif roster is not None and usable_roster(self.view) is roster:
             self._members = "roster"
             add_members(self.view, roster)
-        if is_first:
+        if is_first_read:
             self._basis = self._deletion_marks()
-        if has_page:
+
+        if reads_report_page:
             page = result.reads[len(reads) - 1]
-            self._reports_read = max(e.mod_revision for e in page) if len(page) >= PAGE else result.revision
+            if len(page) >= PAGE:
+                self._reports_read = max(entry.mod_revision for entry in page)
+            else:
+                self._reports_read = result.revision
         return result, result.reads[len(reads) :]
 
     def catch_up(self) -> Requests:
@@ -181,19 +203,21 @@ class StoreCache:
         while self.registered and self._inputs is not None:
             if self.reads_reports and (not self.has_all_reports or self._lacks_members()):
                 # A new decider has not followed the leases either. Many pages take longer than a heartbeat.
-                beat = (self.beat(self._inputs),)
-                leases = (Range(prefix=self.keys.leases),)
-                more = leases if not self.has_all_leases else ()
-                _, read = yield from self._ask(beat, (self._registration(),), more=more)
+                heartbeat = self.beat(self._inputs)
+                lease_reads = []
+                if not self.has_all_leases:
+                    lease_reads.append(Range(prefix=self.keys.leases))
+                _, lease_entries = yield from self._ask((heartbeat,), (self._registration(),), more=lease_reads)
                 self._counter += 1
-                if more:
-                    self._observe(read, self._inputs.now_ms, has_all=True)
+                if lease_reads:
+                    self._observe(lease_entries, self._inputs.now_ms, has_all=True)
             elif self._lacks_members():
                 yield from self._ask((), ())
             elif self._fetched < self.view.generation:
                 generation = self.view.generation
-                nodes = () if self.has_all_reports else nodes_needed(self.view, self.me)
-                yield from self.fetch([self.keys.of(Holdings, node_id) for node_id in nodes])
+                if not self.has_all_reports:
+                    node_ids = nodes_needed(self.view, self.me)
+                    yield from self.fetch([self.keys.of(Holdings, node_id) for node_id in node_ids])
                 self._fetched = generation
             else:
                 return
@@ -206,17 +230,21 @@ class StoreCache:
 
     def fetch(self, keys: Sequence[str]) -> Requests:
         """Read these reports of other agents."""
-        for at in range(0, len(keys), _MAX_GETS):
-            yield from self._ask((), (), gets=keys[at : at + _MAX_GETS])
+        for start in range(0, len(keys), _MAX_GETS):
+            yield from self._ask((), (), gets=keys[start : start + _MAX_GETS])
 
     def write(self, *puts: Op, compares: tuple[Compare, ...] = ()) -> Asked:
         """Write if the compares hold, and read the changes in any case. Return whether the write was done."""
         if self.registered:
             compares = (self._registration(), *compares)
-        own = [put.key for put in puts if isinstance(put, Put) and put.key.startswith(self.keys.reports)]
-        before, self._unsure = self._unsure, self._unsure | dict.fromkeys(own, self.view.generation)
-        result, _ = yield from self._ask(puts, compares, gets=() if self.reads_reports else own)
-        self._unsure = before
+
+        report_keys = [put.key for put in puts if isinstance(put, Put) and put.key.startswith(self.keys.reports)]
+        previously_unconfirmed = self._unsure
+        self._unsure = previously_unconfirmed | dict.fromkeys(report_keys, self.view.generation)
+        read_back_keys = () if self.reads_reports else report_keys
+        result, _ = yield from self._ask(puts, compares, gets=read_back_keys)
+        self._unsure = previously_unconfirmed
+
         yield from self.catch_up()
         return result.succeeded
 
@@ -225,25 +253,38 @@ class StoreCache:
 
     def signed(self, record: Record) -> Record:
         """Return a fact of this host with the agent's node id and current incarnation, if it names its writer."""
-        node_id, incarnation = ("by", "by_incarnation") if isinstance(record, PeerLoss) else ("node_id", "incarnation")
-        if not hasattr(record, node_id) or not hasattr(record, incarnation):
+        if isinstance(record, PeerLoss):
+            node_field = "by"
+            incarnation_field = "by_incarnation"
+        else:
+            node_field = "node_id"
+            incarnation_field = "incarnation"
+
+        if not hasattr(record, node_field) or not hasattr(record, incarnation_field):
             return record
         assert is_dataclass(record) and not isinstance(record, type)
-        return replace(record, **{node_id: self.me.node_id, incarnation: self.me.incarnation})
+        return replace(record, **{node_field: self.me.node_id, incarnation_field: self.me.incarnation})
 
     def publish(self, record: object) -> Asked:
         """Write a record unless the store already has it. Return False if this agent may not write any more."""
-        is_shared = not {"node_id", "reporter", "by"} & set(PLACES[type(record)].parts)  # its key names no writer
-        if self.view.holds(record) or (is_shared and self.view.mod_revision(self.keys.of_record(record))):
+        if self.view.holds(record):
+            return True
+        key_names_writer = not {"node_id", "reporter", "by"}.isdisjoint(PLACES[type(record)].parts)
+        if not key_names_writer and self.view.mod_revision(self.keys.of_record(record)):
             return True  # a record that any agent may write is never replaced
         return (yield from self.write(self.put(record)))
 
     def compare_and_set(self, *changes: object, unless_changed: tuple[str, ...] = ()) -> Asked:
         """Write these records together, unless one of their keys or of ``unless_changed`` was written since this agent
         read it. Return whether that was done."""
-        removed = (self.keys.of(records.Removed),) if unless_changed else ()  # or they were written and removed
-        keys = (*map(self.keys.of_record, changes), *unless_changed, *removed)
-        return (yield from self.write(*map(self.put, changes), compares=tuple(map(self.view.unchanged, keys))))
+        keys = [self.keys.of_record(record) for record in changes]
+        if unless_changed:
+            keys += unless_changed
+            keys.append(self.keys.of(records.Removed))  # or they were written and removed
+
+        puts = [self.put(record) for record in changes]
+        compares = tuple(map(self.view.unchanged, keys))
+        return (yield from self.write(*puts, compares=compares))
 
     def _registration(self) -> Compare:
         return self.view.unchanged(self.keys.of(Member, self.me.node_id))
@@ -258,46 +299,60 @@ class StoreCache:
         if not self.registered:
             yield from self._read_to_join(inputs.now_ms)
             return
+
         self._basis = None
-        known = self.view.revision
-        has_all = self.decider_index() is not None
-        self._unsure = {key: when for key, when in self._unsure.items() if when >= self.view.generation - 1}
-        result, leases = yield from self._ask(
+        known_revision = self.view.revision
+        is_decider = self.decider_index() is not None
+        self._unsure = {
+            key: generation for key, generation in self._unsure.items() if generation >= self.view.generation - 1
+        }
+        result, lease_entries = yield from self._ask(
             (self.beat(inputs),),
             (self._registration(),),
             gets=sorted(self._unsure)[:_MAX_GETS],
-            more=self._lease_reads(None if has_all else self.deciders(), after=self._leases_revision),
+            more=self._lease_reads(None if is_decider else self.deciders(), after=self._leases_revision),
         )
-        if result.revision < known:
+        if result.revision < known_revision:
             raise StoreReset
+
         is_registered = result.succeeded
         if self.keys.of(Member, self.me.node_id) in self.view.problems:  # its text is damaged, so it is written again
             is_registered = yield from self.write(self.put(self.me), self.beat(inputs))
         if not is_registered:
             raise Displaced
+
         self._counter += 1
-        self._leases_revision = result.revision if has_all else 0
-        self._observe(leases, inputs.now_ms, has_all=has_all)
+        self._leases_revision = result.revision if is_decider else 0
+        self._observe(lease_entries, inputs.now_ms, has_all=is_decider)
         yield from self.catch_up()
 
     def _read_to_join(self, now_ms: int) -> Requests:
         """Read the changes since the last try. Read all records if some may have been deleted since."""
-        is_kept = self._basis is not None and self._basis == self._deletion_marks()
-        if not is_kept:
+        reuses_view = self._basis is not None and self._basis == self._deletion_marks()
+        if not reuses_view:
             self._forget()
-        known = self.view.revision
-        has_all = self.wants_all_leases
-        leases = self._lease_reads(None if has_all else (self.me.node_id, *self.deciders()))
-        result, (config, *read) = yield from self._ask((), (), more=(Get(key=self.keys.of(RunConfig)), *leases))
-        self.view.apply(config, result.revision)  # a store that was restarted may use the same revision again
-        self._basis = self._basis if is_kept else self._deletion_marks()
-        if is_kept and (not config or result.revision < known or self._basis != self._deletion_marks()):
+
+        known_revision = self.view.revision
+        reads_all_leases = self.wants_all_leases
+        if reads_all_leases:
+            lease_reads = self._lease_reads(None)
+        else:
+            lease_reads = self._lease_reads((self.me.node_id, *self.deciders()))
+        config_read = Get(key=self.keys.of(RunConfig))
+        result, extra_results = yield from self._ask((), (), more=(config_read, *lease_reads))
+        config_entries, *lease_entries = extra_results
+        self.view.apply(config_entries, result.revision)  # a store that was restarted may use the same revision again
+
+        if not reuses_view:
+            self._basis = self._deletion_marks()
+        elif not config_entries or result.revision < known_revision or self._basis != self._deletion_marks():
             self._forget()
             yield from self._read_to_join(now_ms)
             return
+
         while self._lacks_members():
             yield from self._ask((), ())
-        self._observe(tuple(read), now_ms, has_all=has_all)
+        self._observe(tuple(lease_entries), now_ms, has_all=reads_all_leases)
 
     def _deletion_marks(self) -> tuple[Stored, Stored | None] | None:
         """Return the records of which one changes with each deletion. None before the run has begun."""
@@ -329,7 +384,8 @@ class StoreCache:
     def _lease_reads(self, node_ids: tuple[str, ...] | None, *, after: int = 0) -> list[Op]:
         """Return the reads of these nodes' leases. None stands for all that have changed ``after`` this revision."""
         if node_ids is None:
-            return [Range(prefix=self.keys.leases, min_mod_revision=after and after + 1)]
+            min_revision = after + 1 if after else 0
+            return [Range(prefix=self.keys.leases, min_mod_revision=min_revision)]
         return [Get(key=self.keys.lease(node_id)) for node_id in node_ids]
 
     def has_lease_of(self, node_id: str) -> bool:
@@ -338,11 +394,11 @@ class StoreCache:
 
     def _observe(self, reads: tuple[tuple[StoreEntry, ...], ...], now_ms: int, *, has_all: bool) -> None:
         self.has_all_leases = has_all
-        prefix = len(self.keys.leases)
-        found = {e.key[prefix:]: e for entries in reads for e in entries}
-        self._leases_read = () if has_all else tuple(found)
-        self.leases.observe(found.items(), now_ms)
-        self.leases.expect((m.node_id for m in self.watched()), now_ms)
+        prefix_length = len(self.keys.leases)
+        entry_by_node = {entry.key[prefix_length:]: entry for entries in reads for entry in entries}
+        self._leases_read = () if has_all else tuple(entry_by_node)
+        self.leases.observe(entry_by_node.items(), now_ms)
+        self.leases.expect((member.node_id for member in self.watched()), now_ms)
 
     def give_up(
         self, member: Member, reason: str, quiet_ms: int | None = None, witnesses: tuple[str, ...] = ()
@@ -352,6 +408,7 @@ class StoreCache:
         It is done only if nothing has changed since this agent read the lease, the registration and the ``Gone`` record
         of the member, the reports of its witnesses, and their ``Gone`` records.
         """
+        last_seen = self.leases.seen(member.node_id)
         gone = Gone(
             node_id=member.node_id,
             incarnation=member.incarnation,
@@ -359,18 +416,21 @@ class StoreCache:
             reason=reason,
             by=self.me.node_id,
             quiet_ms=quiet_ms,
-            step=self.leases.seen(member.node_id).lease.step,
+            step=last_seen.lease.step,
             witnesses=witnesses,
         )
-        lease = Compare(key=self.keys.lease(member.node_id), mod_revision=self.leases.seen(member.node_id).revision)
+
+        lease_unchanged = Compare(key=self.keys.lease(member.node_id), mod_revision=last_seen.revision)
         keys = [self.keys.of(kind, member.node_id) for kind in (Member, Gone)]
-        keys += [self.keys.of(PeerLoss, member.node_id, by) for by in witnesses]
-        keys += [self.keys.of(Gone, by) for by in witnesses]
-        won = yield from self.write(self.put(gone), compares=(lease, *map(self.view.unchanged, keys)))
-        if won:
+        keys += [self.keys.of(PeerLoss, member.node_id, witness) for witness in witnesses]
+        keys += [self.keys.of(Gone, witness) for witness in witnesses]
+        compares = (lease_unchanged, *map(self.view.unchanged, keys))
+
+        committed = yield from self.write(self.put(gone), compares=compares)
+        if committed:
             self.leases.forget(member.node_id)
             self._leases_revision = 0
-        return won
+        return committed
 
     def resign(self, how: Literal["left", "refused"], reason: str, *, planned: bool) -> Requests:
         """Write the ``Gone`` record of this agent's own incarnation."""
@@ -389,21 +449,34 @@ class StoreCache:
     def deciders(self) -> tuple[str, ...]:
         """Return the node ids of the deciders: active nodes in slot order, then standbys."""
         if not self.knows_members:
-            return tuple(m.node_id for m in self.view.live_among(self._first_deciders()))
+            return tuple(member.node_id for member in self.view.live_among(self._first_deciders()))
+
         members = self.view.live_members()
         plan = self.view.newest_plan()
-        if self._order is None or self._order[0] is not members or self._order[1] is not plan:
-            order = self.view.deciding_order()
-            all_decide = len(order) <= FEW_AGENTS and plan is not None
-            self._order = members, plan, order if all_decide else order[:DECIDERS]
-        return self._order[2]
+        if self._order is not None:
+            cached_members, cached_plan, cached_deciders = self._order
+            if cached_members is members and cached_plan is plan:
+                return cached_deciders
+
+        deciders = self.view.deciding_order()
+        if plan is None or len(deciders) > FEW_AGENTS:
+            deciders = deciders[:DECIDERS]
+        self._order = (members, plan, deciders)
+        return deciders
 
     def name_deciders(self) -> Requests:
         """Keep ``FirstDeciders`` up to date. If none of them lives, this agent names itself. One such write wins, and
         only the winner reads all registrations to find the true deciders."""
-        while not self.view.generation and self.registered and (self.knows_members or not self.deciders()):
-            named = records.FirstDeciders(node_ids=self.deciders() or (self.me.node_id,))
-            if self.view.holds(named) or not (yield from self.compare_and_set(named)):
+        while self.registered and not self.view.generation:
+            deciders = self.deciders()
+            if deciders and not self.knows_members:
+                return
+
+            record = records.FirstDeciders(node_ids=deciders or (self.me.node_id,))
+            if self.view.holds(record):
+                return
+            committed = yield from self.compare_and_set(record)
+            if not committed:
                 return
 
     def peers(self) -> tuple[Member, ...]:
@@ -424,9 +497,10 @@ class StoreCache:
 
     def _watched(self) -> tuple[Member, ...]:
         deciders = set(self.deciders())
-        me = self.me.node_id
-        others = (m for m in self.view.live_members() if m.node_id != me)
-        return tuple(m for m in others if me in deciders or m.node_id in deciders)
+        others = (member for member in self.view.live_members() if member.node_id != self.me.node_id)
+        if self.me.node_id in deciders:
+            return tuple(others)
+        return tuple(member for member in others if member.node_id in deciders)
 
     def give_up_silent(self, member: Member, now_ms: int, witnesses: tuple[str, ...] = ()) -> Asked:
         """Declare a member lost because its lease has expired, or is late after its connections have closed."""

@@ -123,81 +123,120 @@ class Timing:
     def observed(self, now_ms: int, leaving: Phase) -> ClockFacts:
         """Return the times as the facts of a decision. ``leaving``: as in ``ClockFacts``."""
         cache = self.cache
-        leases = self.cache.leases
+        leases = cache.leases
         settings = self.settings
-        seen = self._seen
+        timers = self._seen
         view = self.view
-        attended_ms = leases.attended_ms(now_ms)
+        online_ms = leases.attended_ms(now_ms)
         plan = view.newest_plan()
 
-        def has_lasted(since_ms: int | None, limit_ms: int) -> bool:
-            return since_ms is not None and attended_ms - since_ms >= limit_ms
+        def timed_out(since_ms: int | None, limit_ms: int) -> bool:
+            return since_ms is not None and online_ms - since_ms >= limit_ms
 
         if plan is None:
-            has_enough = len(view.usable()) >= elastic.nodes_needed(settings.config)
-            self._enough_ms = _since(self._enough_ms, has_enough, attended_ms)
-        half_ms = settings.join_timeout_ms // 2  # so a wait for better nodes never ends an agent
-        is_order_late = has_lasted(self._enough_ms, settings.order_wait_ms) or has_lasted(self._started_ms, half_ms)
+            has_enough_nodes = len(view.usable()) >= elastic.nodes_needed(settings.config)
+            self._enough_ms = _since(self._enough_ms, has_enough_nodes, online_ms)
+        half_join_ms = settings.join_timeout_ms // 2  # so a wait for better nodes never ends an agent
+        order_timed_out = timed_out(self._enough_ms, settings.order_wait_ms) or timed_out(
+            self._started_ms, half_join_ms
+        )
+
         # A run that has trained waits longer for a state than a new job, because its end would lose what is in memory.
         if plan is None:
-            state_limit_ms = settings.files_timeout_ms
+            state_timeout_ms = settings.files_timeout_ms
         else:
-            state_limit_ms = settings.join_timeout_ms
-        generation_ms = now_ms - seen.formed_ms if seen.formed_ms is not None else 0
+            state_timeout_ms = settings.join_timeout_ms
+
+        generation_ms = 0
+        if timers.formed_ms is not None:
+            generation_ms = now_ms - timers.formed_ms
+
         watched = cache.watched() if self.group is None else view.live_members()
-        unconfirmed = [n.node_id for n in (plan.active if plan else ()) if n.node_id not in (cache.me.node_id, "")]
-        if seen.evidence_ms is not None:
-            unconfirmed = [n for n in unconfirmed if leases.seen(n).heard_ms <= seen.evidence_ms]
-        overdue = (who for who, ms in seen.holdings_ms.items() if has_lasted(ms, REPORT_MS))
-        return ClockFacts(
-            unconfirmed=frozenset(unconfirmed),
-            late=self._late(attended_ms),
-            silent=frozenset(m.node_id for m in watched if leases.is_silent(m.node_id, now_ms)),
-            unreadable=frozenset(n for n in view.unreadable_members() if leases.may_be_alive(n, now_ms)),
-            generation_ms=generation_ms,
-            wait_over=has_lasted(seen.no_standby_ms, settings.join_timeout_ms),
-            pause_overdue=self._pause_overdue(attended_ms, generation_ms),
-            step=self._newest_step(),
-            abandoned="" if has_lasted(seen.abandoned[1], ABANDONED_MS) else seen.abandoned[0],
-            leaving=leaving,
-            inspections_overdue=frozenset(n for n, ms in seen.reports_ms.items() if has_lasted(ms, INSPECT_MS)),
-            holdings_overdue=frozenset(who[0] for who in overdue if cache.view.is_live(*who)),
-            state_overdue=has_lasted(seen.unknown_ms, state_limit_ms),
-            files_overdue=has_lasted(seen.files_ms, settings.files_timeout_ms),
-            healthy_overdue=plan is None and has_lasted(self._enough_ms, min(HEALTHY_MS, half_ms)),
-            awaits_order=self._enough_ms is not None and not is_order_late,
-            standby_ms=self._standby_ms(attended_ms),
-            reconnects=self._count_reconnects(attended_ms) if self.group is None else None,
+        silent = frozenset(member.node_id for member in watched if leases.is_silent(member.node_id, now_ms))
+
+        abandoned, abandoned_ms = timers.abandoned
+        if timed_out(abandoned_ms, ABANDONED_MS):
+            abandoned = ""
+
+        inspections_overdue = frozenset(
+            node_id for node_id, since_ms in timers.reports_ms.items() if timed_out(since_ms, INSPECT_MS)
         )
+        inventories_overdue = frozenset(
+            node_id
+            for (node_id, incarnation), since_ms in timers.holdings_ms.items()
+            if timed_out(since_ms, REPORT_MS) and cache.view.is_live(node_id, incarnation)
+        )
+
+        return ClockFacts(
+            unconfirmed=self._unconfirmed_nodes(plan),
+            late=self._late(online_ms),
+            silent=silent,
+            unreadable=frozenset(
+                node_id for node_id in view.unreadable_members() if leases.may_be_alive(node_id, now_ms)
+            ),
+            generation_ms=generation_ms,
+            wait_over=timed_out(timers.no_standby_ms, settings.join_timeout_ms),
+            pause_overdue=self._pause_overdue(online_ms, generation_ms),
+            step=self._newest_step(),
+            abandoned=abandoned,
+            leaving=leaving,
+            inspections_overdue=inspections_overdue,
+            holdings_overdue=inventories_overdue,
+            state_overdue=timed_out(timers.unknown_ms, state_timeout_ms),
+            files_overdue=timed_out(timers.files_ms, settings.files_timeout_ms),
+            healthy_overdue=plan is None and timed_out(self._enough_ms, min(HEALTHY_MS, half_join_ms)),
+            awaits_order=self._enough_ms is not None and not order_timed_out,
+            standby_ms=self._standby_ms(online_ms),
+            reconnects=self._count_reconnects(online_ms) if self.group is None else None,
+        )
+
+    def _unconfirmed_nodes(self, plan: Plan | None) -> frozenset[str]:
+        """Return the other active nodes, except those that sent a heartbeat after the first evidence of a failure."""
+        if plan is None:
+            return frozenset()
+
+        excluded = (self.cache.me.node_id, "")  # "" is an empty slot
+        node_ids = [node.node_id for node in plan.active if node.node_id not in excluded]
+        evidence_ms = self._seen.evidence_ms
+        if evidence_ms is not None:
+            leases = self.cache.leases
+            node_ids = [node_id for node_id in node_ids if leases.seen(node_id).heard_ms <= evidence_ms]
+        return frozenset(node_ids)
 
     def _count_reconnects(self, attended_ms: int) -> Outage | None:
         """Count the epochs of the same replicas that have followed each other closely, without a step."""
         epoch = self.view.get(Epoch)
-        (before, number, since_ms) = self._epoch_seen
         if epoch is None:
             return None
-        state = epoch.members, self._newest_step()
-        if state != before or attended_ms - since_ms > RECONNECT_MS:
+
+        previous_state, previous_number, since_ms = self._epoch_seen
+        state = (epoch.members, self._newest_step())
+        elapsed_ms = attended_ms - since_ms
+        outage = self._reconnects
+        if state != previous_state or elapsed_ms > RECONNECT_MS:
             self._reconnects = None
-        elif epoch.number == number:
-            return self._reconnects
-        elif (known := self._reconnects) is None:
+        elif epoch.number == previous_number:
+            return outage
+        elif outage is None:
             self._reconnects = Outage(failures=1)
         else:
-            self._reconnects = Outage(failures=known.failures + 1, lasted_ms=known.lasted_ms + attended_ms - since_ms)
-        self._epoch_seen = state, epoch.number, attended_ms
+            self._reconnects = Outage(failures=outage.failures + 1, lasted_ms=outage.lasted_ms + elapsed_ms)
+
+        self._epoch_seen = (state, epoch.number, attended_ms)
         return self._reconnects
 
     def _standby_ms(self, attended_ms: int) -> dict[str, int]:
         """Return how long each standby of a group that has shrunk has waited. A declined growth starts that anew."""
         view = self.view
-        plan = self.view.newest_plan()
-        seen = self._standbys_seen_ms
-        keys = {}
+        plan = view.newest_plan()
+        first_seen_ms = self._standbys_seen_ms
+        key_by_node = {}
         if plan is not None and growth.lacking(view, plan):
-            keys = {m.node_id: (m.incarnation, growth.declined(view, plan)) for m in candidates(view)}
-        self._standbys_seen_ms = {key: seen.get(key, attended_ms) for key in keys.values()}
-        return {node_id: attended_ms - self._standbys_seen_ms[key] for node_id, key in keys.items()}
+            key_by_node = {
+                member.node_id: (member.incarnation, growth.declined(view, plan)) for member in candidates(view)
+            }
+        self._standbys_seen_ms = {key: first_seen_ms.get(key, attended_ms) for key in key_by_node.values()}
+        return {node_id: attended_ms - self._standbys_seen_ms[key] for node_id, key in key_by_node.items()}
 
     def _late(self, attended_ms: int) -> frozenset[str]:
         """Return nodes that are alive but do not become ready, as when their old workers can not be killed."""
@@ -209,29 +248,35 @@ class Timing:
         if attended_ms - self._seen.plan_ms < self.settings.form_timeout_ms + delay_ms:
             return frozenset()
         ready = view.by_node(Ready, plan.generation)
-        return frozenset(n.node_id for n in plan.active if n.node_id not in ready)
+        return frozenset(node.node_id for node in plan.active if node.node_id not in ready)
 
     def _pause_overdue(self, attended_ms: int, generation_ms: int) -> bool:
         """Return whether the time limit for pausing the workers is over."""
         plan = self.view.newest_plan()
         if plan is None or self._seen.pausing_ms is None:
             return False
+
         steps = self._newest_step() - plan.recovery_step
-        kept = self.cache.leases.kept(n.node_id for n in plan.active)
+        vault_summaries = self.cache.leases.kept(node.node_id for node in plan.active)
         paused_ms = attended_ms - self._seen.pausing_ms
-        return paused_ms >= allowed_ms(max(0, generation_ms - paused_ms), steps, kept, self._seen.beyond)
+        training_ms = max(0, generation_ms - paused_ms)
+        return paused_ms >= allowed_ms(training_ms, steps, vault_summaries, self._seen.beyond)
 
     def _newest_step(self) -> int:
         """Return the newest step in the leases of the active nodes, 0 if none reports one."""
         plan = self.view.newest_plan()
+        if plan is None:
+            return 0
         leases = self.cache.leases
-        active = plan.active if plan is not None else ()
-        return max((leases.seen(n.node_id).lease.step or 0 for n in active), default=0)
+        return max((leases.seen(node.node_id).lease.step or 0 for node in plan.active), default=0)
 
     # -- after a decision ---------------------------------------------------------------------------------------------
 
     def note_pause(self, now_ms: int, *, wanted: bool, beyond: int = 0) -> None:
-        self._seen.beyond = max(beyond, self._seen.beyond) if wanted else 0
+        if wanted:
+            self._seen.beyond = max(beyond, self._seen.beyond)
+        else:
+            self._seen.beyond = 0
         self._seen.pausing_ms = _since(self._seen.pausing_ms, wanted, self.cache.leases.attended_ms(now_ms))
 
     def note_asked(self, asked: Iterable[str], now_ms: int) -> None:
@@ -240,13 +285,16 @@ class Timing:
         An agent that missed the deadline is skipped until it reports, even if new alarms arrive.
         """
         view = self.view
-        plan = self.view.newest_plan()
-        seen = self._seen
-        if plan is not None and seen.reports_ms:
-            left = uninspected(view, plan) if wanted_since(view, plan) else ()
-            seen.reports_ms = {n: seen.reports_ms[n] for n in left if n in seen.reports_ms}
+        plan = view.newest_plan()
+        timers = self._seen
+        if plan is not None and timers.reports_ms:
+            pending = uninspected(view, plan) if wanted_since(view, plan) else ()
+            timers.reports_ms = {
+                node_id: timers.reports_ms[node_id] for node_id in pending if node_id in timers.reports_ms
+            }
+
         for node_id in asked:
-            seen.reports_ms.setdefault(node_id, self.cache.leases.attended_ms(now_ms))
+            timers.reports_ms.setdefault(node_id, self.cache.leases.attended_ms(now_ms))
 
     @property
     def awaited_reports(self) -> Collection[str]:
@@ -256,21 +304,31 @@ class Timing:
     def note_wait(self, wait: Wait, now_ms: int) -> bool:
         """Remember since when the decision waits, and for what. Return whether the first start has taken too long."""
         view = self.view
-        seen = self._seen
-        attended_ms = self.cache.leases.attended_ms(now_ms)
-        seen.proposed_ms = None
+        timers = self._seen
+        online_ms = self.cache.leases.attended_ms(now_ms)
+
+        timers.proposed_ms = None
         if wait.abandoned:
-            seen.abandoned = (wait.abandoned, attended_ms)
+            timers.abandoned = (wait.abandoned, online_ms)
         if wait.for_standby or not wait.unreported:
-            seen.no_standby_ms = _since(seen.no_standby_ms, wait.for_standby, attended_ms)
-        seen.unknown_ms = _since(seen.unknown_ms, wait.for_state or bool(wait.unreported), attended_ms)
+            timers.no_standby_ms = _since(timers.no_standby_ms, wait.for_standby, online_ms)
+        timers.unknown_ms = _since(timers.unknown_ms, wait.for_state or bool(wait.unreported), online_ms)
         if wait.is_steady or wait.for_state:  # it is steady again after a rollback that was declined
-            seen.files_ms = _since(seen.files_ms, not wait.is_steady, attended_ms)
-        left = {*(unreported(view) if wait.freeze else ()), *wait.takes}  # without a freeze no node has to report
-        seen.holdings_ms = {who: ms for who, ms in seen.holdings_ms.items() if who[0] in left}
+            timers.files_ms = _since(timers.files_ms, not wait.is_steady, online_ms)
+
+        pending = set(wait.takes)
+        if wait.freeze:  # without a freeze no node has to report
+            pending.update(unreported(view))
+        timers.holdings_ms = {
+            (node_id, incarnation): since_ms
+            for (node_id, incarnation), since_ms in timers.holdings_ms.items()
+            if node_id in pending
+        }
         for member in self.cache.view.live_among(wait.unreported):
-            seen.holdings_ms.setdefault((member.node_id, member.incarnation), attended_ms)
-        return view.newest_plan() is None and attended_ms - (self._started_ms or 0) >= self.settings.join_timeout_ms
+            timers.holdings_ms.setdefault((member.node_id, member.incarnation), online_ms)
+
+        waited_ms = online_ms - (self._started_ms or 0)
+        return view.newest_plan() is None and waited_ms >= self.settings.join_timeout_ms
 
     def left_ms(self, decision: Commit, now_ms: int) -> int:
         """Return how long this agent waits for more evidence before it commits the plan. 0 or less: it commits now.
@@ -279,15 +337,21 @@ class Timing:
         After a clear cause it starts with the first evidence, because the wait for the vaults' reports counts too.
         Deciders that are earlier in the order commit first.
         """
-        seen = self._seen
-        since_ms = now_ms if seen.proposed_ms is None else seen.proposed_ms
-        seen.proposed_ms = since_ms
+        timers = self._seen
+        if timers.proposed_ms is None:
+            timers.proposed_ms = now_ms
+
         window_ms = round(self.settings.recovery.evidence_window_s * 1000)
-        listen_ms = {"now": 0, "brief": min(BRIEF_MS, window_ms), "window": window_ms}[decision.settle]
-        if decision.settle == "brief" and seen.evidence_ms is not None:
-            listen_ms = max(0, listen_ms - max(0, since_ms - seen.evidence_ms))
-        index = self.cache.decider_index() or 0
-        return listen_ms + STAGGER_MS * min(index, MAX_STAGGER) - (now_ms - since_ms)
+        waits_ms = {"now": 0, "brief": min(BRIEF_MS, window_ms), "window": window_ms}
+        evidence_wait_ms = waits_ms[decision.settle]
+        if decision.settle == "brief" and timers.evidence_ms is not None:
+            already_waited_ms = max(0, timers.proposed_ms - timers.evidence_ms)
+            evidence_wait_ms = max(0, evidence_wait_ms - already_waited_ms)
+
+        decider_index = self.cache.decider_index() or 0
+        stagger_ms = STAGGER_MS * min(decider_index, MAX_STAGGER)
+        elapsed_ms = now_ms - timers.proposed_ms
+        return evidence_wait_ms + stagger_ms - elapsed_ms
 
 
 def _since(since_ms: int | None, lasts: bool, now_ms: int) -> int | None:

@@ -47,28 +47,38 @@ class VaultPlan:
     @property
     def places(self) -> tuple[VaultPeer, ...]:
         """The addresses of the vaults that this node's vault may need. A restarted vault has a new one."""
-        return _peers(self, sorted({*self.standbys, *(n.node_id for n in self.plan.active)}))
+        active = (node.node_id for node in self.plan.active)
+        return _peers(self, sorted({*self.standbys, *active}))
 
 
 def assignment(vault_plan: VaultPlan, node_id: str, *, local_world_size: int, replicas: int) -> Assignment:
     """Return what this node's vault keeps in the plan's generation."""
     plan = vault_plan.plan
-    size = len(vault_plan.plan.active)
+    node_count = len(plan.active)
 
-    def placed(nodes: Iterable[ActiveNode | VaultPeer]) -> list[PlacedHost]:
-        return [PlacedHost(node_id=n.node_id, domain=vault_plan.domains.get(n.node_id, n.node_id)) for n in nodes]
+    def with_domains(nodes: Iterable[ActiveNode | VaultPeer]) -> list[PlacedHost]:
+        return [
+            PlacedHost(node_id=node.node_id, domain=vault_plan.domains.get(node.node_id, node.node_id))
+            for node in nodes
+        ]
 
-    partners = placement(placed(plan.active), replicas, placed(_peers(vault_plan, vault_plan.standbys)))
-    coordinator = plan.active[0].node_id
+    standby_vaults = _peers(vault_plan, vault_plan.standbys)
+    partners = placement(with_domains(plan.active), replicas, with_domains(standby_vaults))
+
+    coordinator_id = plan.active[0].node_id
+    coordinator = None
+    if coordinator_id != node_id:
+        coordinator = next(iter(_peers(vault_plan, [coordinator_id])), None)
+
     return Assignment(
         generation=plan.origin,
         ranks=_ranks(vault_plan.slot, local_world_size),
-        world_size=size * local_world_size,
-        topology=topology_text(nodes=size, local_world_size=local_world_size),
+        world_size=node_count * local_world_size,
+        topology=topology_text(nodes=node_count, local_world_size=local_world_size),
         safe=(plan.recovery_step, plan.recovery_origin) if plan.recovery_step else None,
         peers=_peers(vault_plan, partners.get(node_id, ())),
-        coordinator=None if coordinator == node_id else next(iter(_peers(vault_plan, [coordinator])), None),
-        members=tuple(n.node_id for n in plan.active),
+        coordinator=coordinator,
+        members=tuple(node.node_id for node in plan.active),
         is_resized=_old_shape(plan, local_world_size) is not None,
         skipped=plan.skipped,
     )
@@ -80,43 +90,45 @@ def preparation(vault_plan: VaultPlan, *, local_world_size: int, replicas: int =
     slot = vault_plan.slot
     if not plan.recovery_step or slot is None:
         return None
+
     ranks = _ranks(slot, local_world_size)
     key = (plan.recovery_step, plan.recovery_origin)
-    old = _old_shape(plan, local_world_size)
+    old_shape = _old_shape(plan, local_world_size)
     if vault_plan.is_large:
-        nodes = _holders_for(plan, slot, local_world_size)
+        source_nodes = _holders_for(plan, slot, local_world_size)
     else:
-        nodes = sorted(vault_plan.holdings)
+        source_nodes = sorted(vault_plan.holdings)
+
     prepare = Prepare(
         generation=plan.origin,
         step=plan.recovery_step,
         origin=plan.recovery_origin,
         ranks=ranks,
         abandoned=_abandoned(plan),
-        sources=_peers(vault_plan, nodes),
+        sources=_peers(vault_plan, source_nodes),
         manifests=copies_of(vault_plan.holdings.values(), key, ranks),
         world_size=len(plan.active) * local_world_size,
     )
-    if old is None:
+    if old_shape is None:
         return prepare
-    group = _old_group(vault_plan, old)
+
+    old_group = _old_group(vault_plan, old_shape)
     if replicas > 1:
-        backups = _backups(plan, slot, local_world_size, old, group.holders)
+        backups = _backups(plan, slot, local_world_size, old_shape, old_group.holders)
     else:
         backups = ()
-    manifests = copies_of(vault_plan.holdings.values(), key, (*_donors(ranks, old), *backups))
-    return replace(prepare, manifests=manifests, old=group, backups=backups)
+    manifests = copies_of(vault_plan.holdings.values(), key, (*_donors(ranks, old_shape), *backups))
+    return replace(prepare, manifests=manifests, old=old_group, backups=backups)
 
 
 def _old_shape(plan: Plan, local_world_size: int) -> GroupShape | None:
     """Return the shape of the group whose state the plan restores, if that had another number of ranks."""
-    if plan.recovery_step:
-        old = group_shape(plan.recovery_topology or "")
-    else:
-        old = None
-    if old is None or old.world_size == len(plan.active) * local_world_size:
+    if not plan.recovery_step:
         return None
-    return old
+    old_shape = group_shape(plan.recovery_topology or "")
+    if old_shape is None or old_shape.world_size == len(plan.active) * local_world_size:
+        return None
+    return old_shape
 
 
 def _donors(ranks: Iterable[int], old: GroupShape) -> list[int]:
@@ -127,39 +139,57 @@ def _backups(
     plan: Plan, slot: int | None, local_world_size: int, old: GroupShape, holders: Mapping[int, Collection[str]]
 ) -> tuple[int, ...]:
     """Return the old ranks of which this slot's vault makes a second copy, since their other holder is lost."""
-    found = []
-    size = len(plan.active)
-    for old_slot, nodes in holders.items() if "durable" not in plan.recovery_source.values() else ():
-        for rank in _ranks(old_slot, old.local_world_size) if len(nodes) == 1 else ():
-            loading = (heir // local_world_size for heir in range(rank, size * local_world_size, old.world_size))
-            slots = (*loading, old_slot % size, (old_slot + 1) % size)
-            if [at for at in slots if plan.active[at].node_id not in nodes][:1] == [slot]:
-                found.append(rank)
-    return tuple(sorted(set(found) - set(_donors(_ranks(slot, local_world_size), old))))
+    if "durable" in plan.recovery_source.values():
+        return ()
+
+    node_count = len(plan.active)
+    world_size = node_count * local_world_size
+    backup_ranks = set()
+    for old_slot, nodes in holders.items():
+        if len(nodes) != 1:
+            continue
+        for old_rank in _ranks(old_slot, old.local_world_size):
+            loading_slots = (rank // local_world_size for rank in range(old_rank, world_size, old.world_size))
+            candidates = (*loading_slots, old_slot % node_count, (old_slot + 1) % node_count)
+            eligible = [candidate for candidate in candidates if plan.active[candidate].node_id not in nodes]
+            if eligible and eligible[0] == slot:
+                backup_ranks.add(old_rank)
+
+    already_loaded = set(_donors(_ranks(slot, local_world_size), old))
+    return tuple(sorted(backup_ranks - already_loaded))
 
 
 def _holders_for(plan: Plan, slot: int | None, local_world_size: int) -> list[str]:
     """Return the nodes that have the snapshots which this slot's vault loads."""
-    old = _old_shape(plan, local_world_size)
-    if old is None:
+    old_shape = _old_shape(plan, local_world_size)
+    if old_shape is None:
         return list(plan.holders.get(str(slot), ()))
-    backups = _backups(plan, slot, local_world_size, old, {int(at): nodes for at, nodes in plan.holders.items()})
-    slots = [rank // old.local_world_size for rank in (*_donors(_ranks(slot, local_world_size), old), *backups)]
-    return list(dict.fromkeys(node for slot in slots for node in plan.holders.get(str(slot), ())))
+
+    holders = {int(old_slot): nodes for old_slot, nodes in plan.holders.items()}
+    backups = _backups(plan, slot, local_world_size, old_shape, holders)
+    source_ranks = _donors(_ranks(slot, local_world_size), old_shape)
+
+    node_ids: list[str] = []
+    for old_rank in (*source_ranks, *backups):
+        old_slot = old_rank // old_shape.local_world_size
+        node_ids += plan.holders.get(str(old_slot), ())
+    return list(dict.fromkeys(node_ids))
 
 
 def _old_group(vault_plan: VaultPlan, old: GroupShape) -> OldGroup:
     plan = vault_plan.plan
     holders = {int(slot): set(nodes) for slot, nodes in plan.holders.items()}
-    for held in vault_plan.holdings.values():
-        for copy in held.copies:
+    for inventory in vault_plan.holdings.values():
+        for copy in inventory.copies:
             if copy.key == (plan.recovery_step, plan.recovery_origin) and copy.place == "memory":
-                holders.setdefault(copy.rank // old.local_world_size, set()).add(held.node_id)
+                holders.setdefault(copy.rank // old.local_world_size, set()).add(inventory.node_id)
+
+    holder_ids = {node for nodes in holders.values() for node in nodes}
     return OldGroup(
         world_size=old.world_size,
         local_world_size=old.local_world_size,
         holders={slot: tuple(sorted(nodes)) for slot, nodes in holders.items()},
-        vaults=_peers(vault_plan, sorted({node for nodes in holders.values() for node in nodes})),
+        vaults=_peers(vault_plan, sorted(holder_ids)),
     )
 
 
@@ -171,41 +201,54 @@ def setting_aside(
     A rank is written by its node, unless only another has reported it. So a node whose report is missing still tries.
     """
     plan = vault_plan.plan
-    held = vault_plan.holdings.values()
+    inventories = vault_plan.holdings.values()
     if plan.set_aside is None:
         return None
+
     key = Key(*plan.set_aside)
-    copies = [copy for h in held for copy in h.copies if copy.key == key]
+    copies = [copy for inventory in inventories for copy in inventory.copies if copy.key == key]
     if plan.writers and any(copy.for_all and copy.is_aside for copy in copies):
         return None  # it stays in the run's directory
-    count = max((max(copy.rank + 1, copy.world_size) for copy in copies), default=0)
-    nodes = {n.slot: n.node_id for n in plan.active}
-    homes = {rank: nodes.get(rank // local_world_size, nodes[0]) for rank in range(count)}
-    writers = writers_of(held, key, homes)
-    own = vault_plan.holdings.get(node_id)
+
+    world_size = max((max(copy.rank + 1, copy.world_size) for copy in copies), default=0)
+    node_by_slot = {node.slot: node.node_id for node in plan.active}
+    node_by_rank = {rank: node_by_slot.get(rank // local_world_size, node_by_slot[0]) for rank in range(world_size)}
+    writers = writers_of(inventories, key, node_by_rank)
+
+    local_inventory = vault_plan.holdings.get(node_id)
     # A rank that seems to have no writer may be in a report that this agent has not read.
-    knows_all = all(h.generation == plan.from_generation for h in held)
-    tries = knows_all or own is None or own.generation != plan.from_generation
-    mine = tuple(rank for rank, writer in writers.items() if (writer or (tries and homes[rank])) == node_id)
-    if not mine:
+    has_all_inventories = all(inventory.generation == plan.from_generation for inventory in inventories)
+    writes_unassigned = (
+        has_all_inventories or local_inventory is None or local_inventory.generation != plan.from_generation
+    )
+    ranks_to_write = []
+    for rank, writer in writers.items():
+        is_fallback_writer = not writer and writes_unassigned and node_by_rank[rank] == node_id
+        if writer == node_id or is_fallback_writer:
+            ranks_to_write.append(rank)
+    if not ranks_to_write:
         return None
-    sizes = {c.rank: c.shared.length + c.own.length for c in copies}
-    sharing = sharing_of(held, key, writers)
+
+    if plan.writers:
+        directories = directories[1:]  # the run's own must end with the writers' step
+    bytes_by_rank = {copy.rank: copy.shared.length + copy.own.length for copy in copies}
+    estimated_bytes = sum(bytes_by_rank.values()) * len(ranks_to_write) // len(bytes_by_rank)
+    sharing = sharing_of(inventories, key, writers)
     return SetAside(
         key=key,
-        ranks=mine,
+        ranks=tuple(ranks_to_write),
         sharing=tuple(sharing),
         shared_by=named_writers(sharing),
-        directories=directories[1:] if plan.writers else directories,  # the run's own must end with the writers' step
+        directories=directories,
         for_good=plan.action != "stop",  # after a stop, the next run continues from it
-        within_s=write_limit_s(sum(sizes.values()) * len(mine) // len(sizes)),
-        is_abandoned=any(doubt.covers(key) for doubt in _abandoned(plan)),
+        within_s=write_limit_s(estimated_bytes),
+        is_abandoned=any(suspect.covers(key) for suspect in _abandoned(plan)),
     )
 
 
 def _abandoned(plan: Plan) -> tuple[Doubt, ...]:
     """Return the doubts about steps that the run has gone back from. One about all steps begins another history."""
-    return tuple(doubt for doubt in plan.doubts if doubt.step)
+    return tuple(suspect for suspect in plan.doubts if suspect.step)
 
 
 def _ranks(slot: int | None, local_world_size: int) -> tuple[int, ...]:
@@ -216,25 +259,37 @@ def _ranks(slot: int | None, local_world_size: int) -> tuple[int, ...]:
 
 def _peers(vault_plan: VaultPlan, nodes: Iterable[str]) -> tuple[VaultPeer, ...]:
     """Return the vaults of these nodes, as far as their addresses are known."""
-    found = (vault_plan.holdings[n] for n in nodes if n in vault_plan.holdings)
-    return tuple(VaultPeer(node_id=h.node_id, address=h.address, port=h.port) for h in found if h.port)
+    inventories = (vault_plan.holdings[node_id] for node_id in nodes if node_id in vault_plan.holdings)
+    return tuple(
+        VaultPeer(node_id=inventory.node_id, address=inventory.address, port=inventory.port)
+        for inventory in inventories
+        if inventory.port
+    )
 
 
 def vault_plan_of(plan: Plan, slot: int | None, view: View) -> VaultPlan:
     """Return the vault's plan. The holdings of a node count only if its current incarnation reported them."""
     members = view.live_members()
-    reported = {(h.node_id, h.incarnation): h for _, h in view.under(Holdings)}
-    holdings = {m.node_id: held for m in members if (held := reported.get((m.node_id, m.incarnation)))}
-    for _, at in view.under(VaultAddress):
-        if view.is_live(at.node_id, at.incarnation):
-            known = holdings.get(at.node_id) or Holdings(node_id=at.node_id, incarnation=at.incarnation, generation=0)
-            holdings[at.node_id] = replace(known, address=at.address, port=at.port)
+    reported = {(report.node_id, report.incarnation): report for _, report in view.under(Holdings)}
+    inventories = {}
+    for member in members:
+        inventory = reported.get((member.node_id, member.incarnation))
+        if inventory is not None:
+            inventories[member.node_id] = inventory
+
+    for _, vault in view.under(VaultAddress):
+        if view.is_live(vault.node_id, vault.incarnation):
+            inventory = inventories.get(vault.node_id)
+            if inventory is None:
+                inventory = Holdings(node_id=vault.node_id, incarnation=vault.incarnation, generation=0)
+            inventories[vault.node_id] = replace(inventory, address=vault.address, port=vault.port)
+
     return VaultPlan(
         plan=plan,
         slot=slot,
-        holdings=holdings,
-        domains={m.node_id: m.failure_domain for m in members},
-        standbys=tuple(m.node_id for m in view.standbys()),
+        holdings=inventories,
+        domains={member.node_id: member.failure_domain for member in members},
+        standbys=tuple(member.node_id for member in view.standbys()),
         is_large=view.config is not None and view.config.is_large,
     )
 
@@ -247,11 +302,16 @@ def nodes_needed(view: View, me: Member) -> tuple[str, ...]:
     view = group_view(view, group_of(view, me.node_id))
     plan = view.newest_plan()
     config = view.config
-    own = view.get(Holdings, me.node_id)
+    local_inventory = view.get(Holdings, me.node_id)
     if plan is None or config is None:
         return ()
+
     nodes = _holders_for(plan, plan.slot_of(me.node_id, me.incarnation), config.local_world_size)
     if plan.set_aside is not None:
-        slots = {0} | {copy.rank // config.local_world_size for copy in (own.copies if own is not None else ())}
+        slots = {0}
+        if local_inventory is not None:
+            slots |= {copy.rank // config.local_world_size for copy in local_inventory.copies}
         nodes += [plan.active[slot].node_id for slot in sorted(slots) if slot < len(plan.active)]
-    return tuple(dict.fromkeys(filter(None, nodes)))[:_MAX_NEEDED]
+
+    unique_nodes = tuple(dict.fromkeys(filter(None, nodes)))
+    return unique_nodes[:_MAX_NEEDED]

@@ -62,8 +62,8 @@ class View:
         """Return what follows from the records alone. It is computed again only after a record has changed."""
         if name not in self._derived:
             self._derived[name] = compute()
-        found: T = self._derived[name]
-        return found
+        value: T = self._derived[name]
+        return value
 
     @property
     def version(self) -> object:
@@ -76,21 +76,23 @@ class View:
         self.revision = max(self.revision, revision)
 
     def _apply_one(self, entry: StoreEntry) -> None:
-        below = entry.key.removeprefix(self.keys.base)
-        path = "/".join(below.split("/", 2)[:2])  # area and name, such as ``ctl/plan``
-        moved = path.replace("reg/", "rep/", 1)  # earlier releases kept the reports of a small run in ``reg``
-        kind = KINDS.get(path) or KINDS.get(moved)
+        relative_key = entry.key.removeprefix(self.keys.base)
+        path = "/".join(relative_key.split("/", 2)[:2])  # area and name, such as ``ctl/plan``
+        migrated_path = path.replace("reg/", "rep/", 1)  # earlier releases kept the reports of a small run in ``reg``
+        kind = KINDS.get(path) or KINDS.get(migrated_path)
         if kind is None or not entry.key.startswith(self.keys.base):
             return
-        key = self.keys.base + below.replace(path, PLACES[kind].path, 1)
+        key = self.keys.base + relative_key.replace(path, PLACES[kind].path, 1)
+
         try:
             record: Any = decode(kind, entry.value)
             if not self._belongs(record, key):
-                raise RecordError(f"{tag_of(type(record))} of another key found under {key}")
+                raise RecordError(f"the {tag_of(type(record))} record stored under {key} belongs to another key")
             self.problems.pop(key, None)
         except RecordError as error:
             record = self.stored[key].record if key in self.stored else None
             self.problems[key] = str(error)
+
         problem = self.problems.get(key, "")
         self.keep(kind, key, Stored(record, entry.mod_revision, entry.create_revision, problem, len(entry.value)))
 
@@ -129,8 +131,10 @@ class View:
     def current(self, kind: type[RecordOfAgent], *parts: str | int) -> RecordOfAgent | None:
         """Return the record with these key parts, or None unless it is about its node's newest incarnation."""
         record = self.get(kind, *parts)
-        member = self.member(record.node_id) if record is not None else None
-        if record and member and record.incarnation == member.incarnation:
+        if record is None:
+            return None
+        member = self.member(record.node_id)
+        if member is not None and record.incarnation == member.incarnation:
             return record
         return None
 
@@ -155,7 +159,8 @@ class View:
         """Yield the readable records of a class whose keys begin with these parts, in key order."""
         section = self._sections.get(kind, {})
         prefix = self.keys.of(kind, *parts) if parts else ""
-        for key in self.derived((kind, prefix), lambda: sorted(k for k in section if k.startswith(prefix))):
+        sorted_keys = self.derived((kind, prefix), lambda: sorted(key for key in section if key.startswith(prefix)))
+        for key in sorted_keys:
             stored = section[key]
             if isinstance(stored.record, kind):
                 yield stored, stored.record
@@ -189,10 +194,10 @@ class View:
     def in_force(self) -> frozenset[int]:
         """Return the generations whose workers may still run: the newest one of each group."""
         if self._newest_plan is not None:
-            of_groups = self._newest_plan.generations
+            group_generations = self._newest_plan.generations
         else:
-            of_groups = ()
-        return self.derived("in force", lambda: frozenset(of_groups or (self.generation,)))
+            group_generations = ()
+        return self.derived("in force", lambda: frozenset(group_generations or (self.generation,)))
 
     @property
     def removed_generation(self) -> int:
@@ -240,53 +245,69 @@ class View:
     def live_members(self) -> tuple[Member, ...]:
         """Return the members that are not gone, in order of registration."""
         if self._live is None:
-            gone = {g.node_id for _, g in self.under(Gone) if self.gone(g.node_id) is not None}
-            members = [pair for pair in self.under(Member) if pair[1].node_id not in gone]
-            self._live = tuple(m for _, m in sorted(members, key=lambda pair: pair[0].revision))
-            self._live_lives = frozenset((m.node_id, m.incarnation) for m in self._live)
+            gone_ids = {gone.node_id for _, gone in self.under(Gone) if self.gone(gone.node_id) is not None}
+            registrations = [stored for stored, member in self.under(Member) if member.node_id not in gone_ids]
+            registrations.sort(key=lambda stored: stored.revision)
+            self._live = tuple(stored.record for stored in registrations)
+            self._live_lives = frozenset((member.node_id, member.incarnation) for member in self._live)
         return self._live
 
     def keepers(self) -> tuple[Member, ...]:
         """Return the live members whose vaults keep the states of this group, and so must report before its plan."""
         if self.group is None:
             return self.live_members()
-        names = {n.node_id for n in (self._newest_plan.active if self._newest_plan is not None else ())}
-        names |= {h.node_id for _, h in self.under(Holdings) if self.is_live(h.node_id, h.incarnation)}
-        return (*self.live_among(sorted(names)), *(m for m in self._more_keepers if m.node_id not in names))
+
+        node_ids: set[str] = set()
+        if self._newest_plan is not None:
+            node_ids = {node.node_id for node in self._newest_plan.active}
+        for _, inventory in self.under(Holdings):
+            if self.is_live(inventory.node_id, inventory.incarnation):
+                node_ids.add(inventory.node_id)
+
+        extra_members = (member for member in self._more_keepers if member.node_id not in node_ids)
+        return (*self.live_among(sorted(node_ids)), *extra_members)
 
     def with_keepers(self, members: tuple[Member, ...]) -> View:
         return replace(self, _more_keepers=members, _derived={})
 
     def live_among(self, node_ids: Iterable[str]) -> tuple[Member, ...]:
-        return tuple(m for m in map(self.member, node_ids) if m is not None and self.is_live(m.node_id, m.incarnation))
+        members = map(self.member, node_ids)
+        return tuple(
+            member for member in members if member is not None and self.is_live(member.node_id, member.incarnation)
+        )
 
     def deciding_order(self) -> tuple[str, ...]:
         """Return the node ids of the live members: active nodes in slot order, then standbys."""
-        live = dict.fromkeys(m.node_id for m in self.live_members())
+        live = dict.fromkeys(member.node_id for member in self.live_members())
         plan = self.newest_plan()
         if plan is not None:
-            active = dict.fromkeys(n.node_id for n in plan.active if n.node_id in live)
+            active = dict.fromkeys(node.node_id for node in plan.active if node.node_id in live)
         else:
             active = {}
-        return (*active, *(n for n in live if n not in active))
+        standbys = (node_id for node_id in live if node_id not in active)
+        return (*active, *standbys)
 
     def peer_losses(self) -> dict[str, dict[int, PeerLoss]]:
         """Return what live witnesses report of broken connections to live nodes, by node id and by revision."""
         return self.derived("peer losses", self._peer_losses)
 
     def _peer_losses(self) -> dict[str, dict[int, PeerLoss]]:
-        found: dict[str, dict[int, PeerLoss]] = {}
-        for stored, p in self.under(PeerLoss):
-            is_valid = not p.back and not stored.problem and p.by != p.node_id
-            if is_valid and self.is_live(p.node_id, p.incarnation) and self.is_live(p.by, p.by_incarnation):
-                found.setdefault(p.node_id, {})[stored.revision] = p
-        return found
+        reports_by_node: dict[str, dict[int, PeerLoss]] = {}
+        for stored, report in self.under(PeerLoss):
+            if report.back or stored.problem or report.by == report.node_id:
+                continue
+            if self.is_live(report.node_id, report.incarnation) and self.is_live(report.by, report.by_incarnation):
+                reports_by_node.setdefault(report.node_id, {})[stored.revision] = report
+        return reports_by_node
 
     def refused(self) -> tuple[records.Refused, ...]:
         """Return the agents that could not join since the newest plan, and have not joined later."""
-        plan = self.revision_of(Plan, self.generation)
-        found = self.under(records.Refused)
-        return tuple(r for stored, r in found if stored.revision > max(plan, self.revision_of(Member, r.node_id)))
+        plan_revision = self.revision_of(Plan, self.generation)
+        return tuple(
+            refusal
+            for stored, refusal in self.under(records.Refused)
+            if stored.revision > max(plan_revision, self.revision_of(Member, refusal.node_id))
+        )
 
     def unreadable_members(self) -> tuple[str, ...]:
         """Return the node ids whose registration could never be read. An agent may be running there."""
@@ -296,12 +317,13 @@ class View:
 
     def evidence(self, generation: int) -> tuple[Evidence, ...]:
         """Return the evidence of a generation in order of arrival."""
-        found = sorted(self.under(Evidence, generation), key=lambda pair: pair[0].created)
-        return tuple(e for _, e in found)
+        entries = [stored for stored, _ in self.under(Evidence, generation)]
+        entries.sort(key=lambda stored: stored.created)
+        return tuple(stored.record for stored in entries)
 
     def failures(self, generation: int) -> list[Evidence]:
         """Return the evidence of a generation that asks for a new plan."""
-        return [e for e in self.evidence(generation) if e.reaction == "recover"]
+        return [evidence for evidence in self.evidence(generation) if evidence.reaction == "recover"]
 
     def has_failed(self) -> bool:
         return bool(self.failures(self.generation))
@@ -314,10 +336,10 @@ class View:
         health = self.current(records.HostHealth, node_id)
         if health is None or health.fit:
             return None
-        return health.reason or "unfit"
+        return health.reason or "a health check failed"
 
     def banned(self) -> tuple[records.Banned, ...]:
-        return tuple(b for _, b in self.under(records.Banned))
+        return tuple(ban for _, ban in self.under(records.Banned))
 
     @property
     def is_over(self) -> bool:
@@ -332,36 +354,51 @@ class View:
 
     def quarantine_reason(self, node_id: str) -> str | None:
         """Return why this node may not be used now, or None."""
-        hold = self.hold(node_id)
+        override = self.hold(node_id)
         plan = self.newest_plan()
-        if hold is not None and hold.kind == "drain":
-            return f"drained by the operator: {hold.reason}"
-        for item in plan.quarantined if plan is not None else ():
-            if item.node_id == node_id and not (hold is not None and hold.generation >= item.generation):
-                return item.reason
+        if override is not None and override.kind == "drain":
+            return f"drained by the operator: {override.reason}"
+        if plan is None:
+            return None
+
+        for quarantine in plan.quarantined:
+            if quarantine.node_id != node_id:
+                continue
+            was_readmitted = override is not None and override.generation >= quarantine.generation
+            if not was_readmitted:
+                return quarantine.reason
         return None
 
     def reserve_ids(self) -> tuple[str, ...]:
         """Return the quarantined nodes that may still take an empty slot (``Quarantined.is_reserve``)."""
         plan = self.newest_plan()
-        found = []
-        for item in plan.quarantined if plan is not None else ():
-            hold = self.hold(item.node_id)
-            is_overruled = hold is not None and (hold.kind == "drain" or hold.generation >= item.generation)
-            if item.is_reserve and not is_overruled:
-                found.append(item.node_id)
-        return tuple(found)
+        if plan is None:
+            return ()
+
+        node_ids = []
+        for quarantine in plan.quarantined:
+            override = self.hold(quarantine.node_id)
+            is_overridden = override is not None and (
+                override.kind == "drain" or override.generation >= quarantine.generation
+            )
+            if quarantine.is_reserve and not is_overridden:
+                node_ids.append(quarantine.node_id)
+        return tuple(node_ids)
 
     def usable(self) -> list[Member]:
         """Return the live members that are neither quarantined nor drained, in order of registration."""
-        return [m for m in self.live_members() if self.quarantine_reason(m.node_id) is None]
+        return [member for member in self.live_members() if self.quarantine_reason(member.node_id) is None]
 
     def standbys(self) -> tuple[Member, ...]:
         """Return the usable members that the newest plan neither uses nor dismisses."""
         plan = self.newest_plan()
         if plan is None:
             return tuple(self.usable())
-        busy = {(n.node_id, n.incarnation) for n in plan.active}
-        planned = self.revision_of(Plan, plan.generation)  # an agent that has registered since is a new one
-        dismissed = {node_id for node_id in plan.dismissed if self.revision_of(Member, node_id) < planned}
-        return tuple(m for m in self.usable() if (m.node_id, m.incarnation) not in busy and m.node_id not in dismissed)
+        active = {(node.node_id, node.incarnation) for node in plan.active}
+        plan_revision = self.revision_of(Plan, plan.generation)  # an agent that has registered since is a new one
+        dismissed = {node_id for node_id in plan.dismissed if self.revision_of(Member, node_id) < plan_revision}
+        return tuple(
+            member
+            for member in self.usable()
+            if (member.node_id, member.incarnation) not in active and member.node_id not in dismissed
+        )
