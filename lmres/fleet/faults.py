@@ -45,15 +45,28 @@ def drawn(
 ) -> list[Fault]:
     """Return independent faults in order of time. Repairs take ``repair_s`` on average."""
     kinds = [kind for kind, rate in rates.items() if rate > 0]
-    weights = list(accumulate(rates[kind] * (1 if kind == "run_lost" else hosts) / DAY_S for kind in kinds))
-    found: list[Fault] = []
-    at_s = random.expovariate(weights[-1]) if kinds else days * DAY_S
+    if not kinds:
+        return []
+    rates_per_s = []
+    for kind in kinds:
+        if kind == "run_lost":
+            rates_per_s.append(rates[kind] / DAY_S)
+        else:
+            rates_per_s.append(rates[kind] * hosts / DAY_S)
+    cumulative_rates = list(accumulate(rates_per_s))
+    total_rate = cumulative_rates[-1]
+
+    faults: list[Fault] = []
+    at_s = random.expovariate(total_rate)
     while at_s < days * DAY_S:
-        kind = random.choices(kinds, cum_weights=weights)[0]
-        away_s = OUTAGE_S if kind == "run_lost" else random.expovariate(1 / repair_s)
-        found.append(Fault(at_s=at_s, node=random.randrange(hosts), kind=kind, repair_s=away_s))
-        at_s += random.expovariate(weights[-1])
-    return found
+        kind = random.choices(kinds, cum_weights=cumulative_rates)[0]
+        if kind == "run_lost":
+            downtime_s = OUTAGE_S
+        else:
+            downtime_s = random.expovariate(1 / repair_s)
+        faults.append(Fault(at_s=at_s, node=random.randrange(hosts), kind=kind, repair_s=downtime_s))
+        at_s += random.expovariate(total_rate)
+    return faults
 
 
 def replayed(trace: Sequence[TracedFault], *, hosts: int, days: float, random: Random) -> list[Fault]:
@@ -63,15 +76,16 @@ def replayed(trace: Sequence[TracedFault], *, hosts: int, days: float, random: R
     together. A smaller group has some of its servers.
     """
     names = sorted({outage.node for outage in trace})
-    found = []
-    for first in range(0, hosts, SERVERS):
-        begin = random.uniform(0, DAYS)
-        place = dict(zip(names, random.sample(range(first, first + SERVERS), len(names)), strict=True))
+    faults = []
+    for first_host in range(0, hosts, SERVERS):
+        start_day = random.uniform(0, DAYS)
+        host_indices = random.sample(range(first_host, first_host + SERVERS), len(names))
+        host_by_name = dict(zip(names, host_indices, strict=True))
         for outage in trace:
-            at = (outage.start_days - begin) % DAYS
-            node = place[outage.node]
-            while at < days and node < hosts:
-                away_s = (outage.end_days - outage.start_days) * DAY_S
-                found.append(Fault(at_s=at * DAY_S, node=node, kind="node_lost", repair_s=away_s))
-                at += DAYS
-    return found
+            day = (outage.start_days - start_day) % DAYS
+            node = host_by_name[outage.node]
+            while day < days and node < hosts:
+                downtime_s = (outage.end_days - outage.start_days) * DAY_S
+                faults.append(Fault(at_s=day * DAY_S, node=node, kind="node_lost", repair_s=downtime_s))
+                day += DAYS
+    return faults

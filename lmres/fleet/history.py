@@ -14,19 +14,29 @@ def measured(events: Sequence[AgentEvent]) -> tuple[dict[str, float], float | No
     """Return the faults per day and node, and the seconds of a restart. Raises ConfigError if there are no faults."""
     _, events = choose_run(events, None)
     replicas = len({e.replica for e in events if e.is_of_own_run}) or 1
-    sizes = [replicas * len(e.plan.active_map()) + len(e.plan.standby) for e in events if e.plan is not None]
-    found = [
-        i for i in incidents_of_events(events) if i.failure_class != "none" and traits_of(i.failure_class).sized_as
+    node_counts = [replicas * len(e.plan.active_map()) + len(e.plan.standby) for e in events if e.plan is not None]
+    incidents = [
+        incident
+        for incident in incidents_of_events(events)
+        if incident.failure_class != "none" and traits_of(incident.failure_class).sized_as
     ]
     days = (events[-1].time - events[0].time) / DAY_S if events else 0.0
-    if not found or days <= 0:
+    if not incidents or days <= 0:
         raise ConfigError("--events: the newest run in these files had no fault; give --rates instead")
-    counts: Counter[str] = Counter(traits_of(i.failure_class).sized_as for i in found)
-    rates = {kind: count / days / max(sizes) for kind, count in counts.items()}
-    return rates, restart_s(p.phases for i in found for p in i.phases)
+
+    counts: Counter[str] = Counter(traits_of(incident.failure_class).sized_as for incident in incidents)
+    rates = {kind: count / days / max(node_counts) for kind, count in counts.items()}
+    return rates, restart_s(recovery.phases for incident in incidents for recovery in incident.phases)
 
 
 def restart_s(recoveries: Iterable[Mapping[str, float | None]]) -> float | None:
     """Return the median time from the detection of a fault to the next step, None if it was never measured."""
-    spans = [total - (p.get("detect_s") or 0.0) for p in recoveries if (total := p.get("total_s")) is not None]
-    return statistics.median(spans) if spans else None
+    durations_s = []
+    for phases in recoveries:
+        total_s = phases.get("total_s")
+        if total_s is not None:
+            detect_s = phases.get("detect_s") or 0.0
+            durations_s.append(total_s - detect_s)
+    if not durations_s:
+        return None
+    return statistics.median(durations_s)

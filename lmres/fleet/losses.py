@@ -62,31 +62,38 @@ def restarting(stops: Sequence[Interruption], times: Times, *, end_s: float) -> 
     trained_s = 0.0
     resumes_s = 0.0
     filled_s = 0.0
-    waiting = "no standby"
+    wait_source = "no standby"
     for stop in stops:
         at_s = stop.at_s
         if at_s >= end_s:
             break
         if at_s < resumes_s and stop.kind not in OF_HOSTS and stop.kind != "run_lost":
             continue  # no worker runs that could fail
+
         _add(lost, recovery, until_s=at_s)
         worked_s = max(0.0, at_s - resumes_s)
-        undone_s = min(worked_s, (worked_s - times.lag_s) % cycle_s + times.lag_s)
+        repeated_s = min(worked_s, (worked_s - times.lag_s) % cycle_s + times.lag_s)
         if stop.kind == "node_unhealthy":  # all pause first, so no step is lost
-            undone_s = 0.0
-        trained_s += worked_s - undone_s
+            repeated_s = 0.0
+        trained_s += worked_s - repeated_s
         if stop.kind == "run_lost":
-            since_file_s = trained_s % times.durable_s
-            trained_s -= since_file_s
-            undone_s += since_file_s
-        lost["repeated steps"] += undone_s
-        seen_s = at_s + times.detect_s.get(stop.kind, 0.0)
+            since_checkpoint_s = trained_s % times.durable_s
+            trained_s -= since_checkpoint_s
+            repeated_s += since_checkpoint_s
+        lost["repeated steps"] += repeated_s
+
+        detected_s = at_s + times.detect_s.get(stop.kind, 0.0)
         if stop.filled_s > filled_s:
             filled_s = stop.filled_s
-            waiting = "run lost" if stop.kind == "run_lost" else "no standby"
-        ready_s = max(filled_s, seen_s)
+            wait_source = "run lost" if stop.kind == "run_lost" else "no standby"
+        ready_s = max(filled_s, detected_s)
         resumes_s = ready_s + times.restart_s
-        recovery = [("detection", at_s, seen_s), (waiting, seen_s, ready_s), ("restarts", ready_s, resumes_s)]
+        recovery = [
+            ("detection", at_s, detected_s),
+            (wait_source, detected_s, ready_s),
+            ("restarts", ready_s, resumes_s),
+        ]
+
     _add(lost, recovery, until_s=end_s)
     trained_s += max(0.0, end_s - resumes_s)
     lost["captures"] = trained_s * times.capture_s / cycle_s
@@ -111,10 +118,11 @@ def in_quorum(stops: Sequence[Interruption], times: Times, *, end_s: float, repl
             lost["run lost"] += min(stop.filled_s, end_s) - stop.at_s
             lost["repeated steps"] += stop.at_s % times.durable_s
             continue
-        away_s = min(stop.filled_s + times.detect_s.get(stop.kind, 0.0) + times.restart_s, end_s) - stop.at_s
-        lost["missing replicas"] += away_s / replicas
+        downtime_s = min(stop.filled_s + times.detect_s.get(stop.kind, 0.0) + times.restart_s, end_s) - stop.at_s
+        lost["missing replicas"] += downtime_s / replicas
         lost["restarts"] += times.join_s
-    left_s = max(0.0, end_s - math.fsum(lost.values()))
-    lost["slower steps"] = left_s * QUORUM_SLOWDOWN / (1 + QUORUM_SLOWDOWN)
-    lost["captures"] = (left_s - lost["slower steps"]) * times.capture_s / (times.interval_s + times.capture_s)
+
+    remaining_s = max(0.0, end_s - math.fsum(lost.values()))
+    lost["slower steps"] = remaining_s * QUORUM_SLOWDOWN / (1 + QUORUM_SLOWDOWN)
+    lost["captures"] = (remaining_s - lost["slower steps"]) * times.capture_s / (times.interval_s + times.capture_s)
     return lost

@@ -111,27 +111,39 @@ def _steps(interval_s: float, step_s: float) -> int:
 def advise(run: PlannedRun, draw: Callable[[int], Sequence[Sequence[Fault]]], standbys: Sequence[int] = ()) -> Advice:
     """Play the run with several numbers of standbys. ``draw`` returns the faults of so many hosts in each run."""
     end_s = run.days * DAY_S
-    first = draw(run.nodes)
-    times, steps = _times(run, first)
-    away_s = math.fsum(min(fault.repair_s, end_s) for faults in first for fault in faults if fault.kind in OF_HOSTS)
-    away = away_s / end_s / len(first)
+    baseline_runs = draw(run.nodes)
+    times, capture_steps = _times(run, baseline_runs)
+    repair_s = math.fsum(
+        min(fault.repair_s, end_s) for faults in baseline_runs for fault in faults if fault.kind in OF_HOSTS
+    )
+    hosts_in_repair = repair_s / end_s / len(baseline_runs)
     # From too few standbys to too many: the average number of hosts in repair, and more.
-    numbers = sorted(set(standbys) or {0, *(math.ceil(away + k * math.sqrt(away)) for k in (1, 2, 4, 7, 12))})
-    runs = draw(run.nodes + numbers[-1])
-    rows = {number: play(run, runs, times, standbys=number) for number in numbers}
+    counts = sorted(set(standbys))
+    if not counts:
+        estimates = (
+            math.ceil(hosts_in_repair + deviations * math.sqrt(hosts_in_repair)) for deviations in (1, 2, 4, 7, 12)
+        )
+        counts = sorted({0, *estimates})
+
+    runs = draw(run.nodes + counts[-1])
+    rows = {count: play(run, runs, times, standbys=count) for count in counts}
     if not standbys:  # look closer around the best
-        best = numbers.index(max(rows, key=lambda number: rows[number].work))
-        low = numbers[max(0, best - 1)]
-        high = numbers[min(best + 1, len(numbers) - 1)]
-        for number in range(low, high, max(1, (high - low) // 6)):
-            rows[number] = play(run, runs, times, standbys=number)
+        best_index = counts.index(max(rows, key=lambda count: rows[count].work))
+        low = counts[max(0, best_index - 1)]
+        high = counts[min(best_index + 1, len(counts) - 1)]
+        for count in range(low, high, max(1, (high - low) // 6)):
+            rows[count] = play(run, runs, times, standbys=count)
+
     best_row = max(rows.values(), key=lambda row: (row.work, -row.standbys))
+    durable_steps = None
+    if run.lost_s < math.inf:
+        durable_steps = _steps(times.durable_s, run.step_s)
     return Advice(
         best=best_row,
-        capture_steps=steps,
-        durable_steps=_steps(times.durable_s, run.step_s) if run.lost_s < math.inf else None,
-        faults_per_day=sum(map(len, first)) / len(first) / run.days,
-        rows=tuple(rows[number] for number in sorted(rows)),
+        capture_steps=capture_steps,
+        durable_steps=durable_steps,
+        faults_per_day=sum(map(len, baseline_runs)) / len(baseline_runs) / run.days,
+        rows=tuple(rows[count] for count in sorted(rows)),
         cost=cost_of(best_row.lost),
         snapshot_s=times.capture_s,
         interval_s=times.interval_s,
@@ -144,29 +156,37 @@ def _times(run: PlannedRun, runs: Sequence[Sequence[Fault]]) -> tuple[Times, int
     end_s = run.days * DAY_S
     step_s = run.step_s
     checkpoint = run.policy.checkpoint
-    undoing = sum(fault.kind not in ("node_unhealthy", "run_lost") for faults in runs for fault in faults)
-    between_s = end_s * len(runs) / max(1, undoing)
+    rollback_count = sum(1 for faults in runs for fault in faults if fault.kind not in ("node_unhealthy", "run_lost"))
+    mtbf_s = end_s * len(runs) / max(1, rollback_count)
+
     # As ``interval_steps: auto`` chooses in the middle of the run, halfway between two faults.
     rules = PaceRules(
         overhead_budget=checkpoint.overhead_budget,
         max_interval_s=checkpoint.max_interval_s,
         run_s=end_s / 2,
-        failures=int(end_s / 2 / between_s),
+        failures=int(end_s / 2 / mtbf_s),
     )
     pace = CapturePace(rules)
-    quiet_steps = math.ceil(min(between_s, end_s) / 2 / RECENT / step_s)
-    waits_s = CAPTURE_S + max(0.0, COPY_S_PER_GIB * run.state_gib - step_s) + REPLAY_STEPS * step_s
+    quiet_steps = math.ceil(min(mtbf_s, end_s) / 2 / RECENT / step_s)
+    blocking_s = CAPTURE_S + max(0.0, COPY_S_PER_GIB * run.state_gib - step_s) + REPLAY_STEPS * step_s
     lag_s = TRANSFER_S_PER_GIB * run.state_gib
-    span = CostSpan(steps=quiet_steps, wall_s=quiet_steps * step_s + waits_s, capture_s=waits_s, safe_after_s=lag_s)
+    span = CostSpan(
+        steps=quiet_steps, wall_s=quiet_steps * step_s + blocking_s, capture_s=blocking_s, safe_after_s=lag_s
+    )
     for _ in range(RECENT):
         pace.passed(span)
 
-    def loss(steps: int) -> float:
-        return span.cost_s / (steps * step_s) + steps * step_s / (2 * between_s)
+    def overhead(steps: int) -> float:
+        return span.cost_s / (steps * step_s) + steps * step_s / (2 * mtbf_s)
 
-    best = _steps(young_s(span.cost_s, between_s), step_s)
-    steps = best if loss(pace.choice.steps) - loss(best) > WORTH_IT else None
-    interval_s = step_s * (steps or pace.choice.steps)
+    optimal_steps = _steps(young_s(span.cost_s, mtbf_s), step_s)
+    if overhead(pace.choice.steps) - overhead(optimal_steps) > WORTH_IT:
+        capture_steps = optimal_steps
+        interval_s = step_s * optimal_steps
+    else:
+        capture_steps = None
+        interval_s = step_s * pace.choice.steps
+
     times = Times(
         detect_s=DETECT_S,
         restart_s=run.restart_s,
@@ -176,16 +196,18 @@ def _times(run: PlannedRun, runs: Sequence[Sequence[Fault]]) -> tuple[Times, int
         durable_s=max(interval_s, min(end_s, young_s(WRITE_S_PER_GIB * run.state_gib, run.lost_s))),
         join_s=RESTORE_S_PER_GIB * run.state_gib,
     )
-    return times, steps
+    return times, capture_steps
 
 
 def _plain_job(run: PlannedRun, runs: Sequence[Sequence[Fault]], standbys: int) -> PlainJob:
     """Play the same faults, with the same spare hosts, for a job without ``lmres``. It notices a fault as soon."""
     end_s = run.days * DAY_S
     write_s = WRITE_S_PER_GIB * run.state_gib
-    stops = [interruptions(faults, nodes=run.nodes, standbys=standbys, policy=run.policy.recovery) for faults in runs]
-    between_s = end_s * len(runs) / max(1, sum(map(len, stops)))
-    interval_s = max(run.step_s, min(end_s, young_s(write_s, between_s)))
+    stops_by_run = [
+        interruptions(faults, nodes=run.nodes, standbys=standbys, policy=run.policy.recovery) for faults in runs
+    ]
+    mtbf_s = end_s * len(runs) / max(1, sum(map(len, stops_by_run)))
+    interval_s = max(run.step_s, min(end_s, young_s(write_s, mtbf_s)))
     times = Times(
         detect_s=DETECT_S,
         restart_s=run.requeue_s + run.restart_s,
@@ -193,7 +215,7 @@ def _plain_job(run: PlannedRun, runs: Sequence[Sequence[Fault]], standbys: int) 
         capture_s=write_s,
         durable_s=interval_s,
     )
-    costs = (cost_of(restarting(each, times, end_s=end_s)) for each in stops)
+    costs = (cost_of(restarting(stops, times, end_s=end_s)) for stops in stops_by_run)
     return PlainJob(cost=statistics.mean(costs) / end_s, interval_s=interval_s, write_s=write_s)
 
 
@@ -201,31 +223,36 @@ def play(run: PlannedRun, runs: Sequence[Sequence[Fault]], times: Times, *, stan
     """Play the run once for each list of faults. If quorum mode can be used, the better mode counts."""
     end_s = run.days * DAY_S
     recovery = run.policy.recovery
-    stops = [interruptions(faults, nodes=run.nodes, standbys=standbys, policy=recovery) for faults in runs]
-    modes: dict[Mode, list[dict[str, float]]] = {"restart": [restarting(s, times, end_s=end_s) for s in stops]}
+    stops_by_run = [interruptions(faults, nodes=run.nodes, standbys=standbys, policy=recovery) for faults in runs]
+    losses_by_mode: dict[Mode, list[dict[str, float]]] = {
+        "restart": [restarting(stops, times, end_s=end_s) for stops in stops_by_run]
+    }
     if run.replicas > 1:
-        modes["quorum"] = [in_quorum(s, times, end_s=end_s, replicas=run.replicas) for s in stops]
-    mode = min(modes, key=lambda mode: math.fsum(sum(lost.values()) for lost in modes[mode]))
-    goodputs = [max(0.0, 1 - math.fsum(lost.values()) / end_s) for lost in modes[mode]]
-    cuts = statistics.quantiles(goodputs, n=20, method="inclusive")
+        losses_by_mode["quorum"] = [
+            in_quorum(stops, times, end_s=end_s, replicas=run.replicas) for stops in stops_by_run
+        ]
+
+    mode = min(losses_by_mode, key=lambda mode: math.fsum(sum(lost.values()) for lost in losses_by_mode[mode]))
+    goodputs = [max(0.0, 1 - math.fsum(lost.values()) / end_s) for lost in losses_by_mode[mode]]
+    p5, *_, p95 = statistics.quantiles(goodputs, n=20, method="inclusive")
     return Played(
         standbys=standbys,
         mode=mode,
         goodput=statistics.median(goodputs),
-        low=cuts[0],
-        high=cuts[-1],
-        work=cuts[0] * run.nodes / (run.nodes + standbys),
-        ends=statistics.mean(_ends(s, end_s) for s in stops),
-        lost={source: statistics.mean(lost[source] for lost in modes[mode]) / end_s for source in SOURCES},
+        low=p5,
+        high=p95,
+        work=p5 * run.nodes / (run.nodes + standbys),
+        ends=statistics.mean(_ends(stops, end_s) for stops in stops_by_run),
+        lost={source: statistics.mean(lost[source] for lost in losses_by_mode[mode]) / end_s for source in SOURCES},
     )
 
 
 def _ends(stops: Sequence[Interruption], end_s: float) -> int:
     """Return how often the run ends. While it waits to be started again, it can not end once more."""
-    found = 0
-    back_s = 0.0
+    count = 0
+    restarted_s = 0.0
     for stop in stops:
-        if stop.ends and back_s <= stop.at_s < end_s:
-            found += 1
-        back_s = max(back_s, stop.filled_s)
-    return found
+        if stop.ends and restarted_s <= stop.at_s < end_s:
+            count += 1
+        restarted_s = max(restarted_s, stop.filled_s)
+    return count

@@ -51,20 +51,25 @@ def reaction(
 
     ``strikes_s``: the age of each strike of the node. ``wait_over``: no standby has come within ``join_timeout``.
     """
-    names = (_OTHER, _VICTIM, _STANDBY) if has_standby else (_OTHER, _VICTIM)
+    names = [_OTHER, _VICTIM]
+    if has_standby:
+        names.append(_STANDBY)
     records = [*_records(names, strikes_s), _fault(kind)]
     view = View(keys=Keys(run="simulated"))
-    for number, record in enumerate(records, 1):
+    for revision, record in enumerate(records, 1):
         key = view.keys.of_record(record)
         value = encode(record)
-        view.apply([StoreEntry(key=key, value=value, create_revision=number, mod_revision=number)], number)
+        view.apply([StoreEntry(key=key, value=value, create_revision=revision, mod_revision=revision)], revision)
+
     decision = decide(view, policy, ClockFacts(wait_over=wait_over))
     if isinstance(decision, Wait):
         return Reaction(slot="empty" if decision.for_standby else "trains")
     assert isinstance(decision, Commit), decision
     plan = decision.plan
-    if plan.action in ("stop", "shrink"):  # smaller groups are not simulated
-        return Reaction(slot="ends" if plan.action == "stop" else "empty")
+    if plan.action == "stop":
+        return Reaction(slot="ends")
+    if plan.action == "shrink":  # smaller groups are not simulated
+        return Reaction(slot="empty")
     ages = tuple((_NOW_MS - s.at_run_ms) // 1000 for s in plan.strikes if s.node_id == _VICTIM)
     return Reaction(slot="taken" if plan.action == "replace" else "restarts", strikes_s=ages)
 
@@ -110,8 +115,8 @@ def _fault(kind: str) -> Gone | HostHealth | Evidence:
         return Gone(node_id=_VICTIM, incarnation=_VICTIM, how="lost", reason=kind, by=_OTHER)
     if kind == "node_unhealthy":
         return HostHealth(node_id=_VICTIM, incarnation=_VICTIM, fit=False, reason=kind)
-    known: FailureClass = "hang" if kind == "hang" else "process_crash"
-    cause = Cause(failure_class=known, node_id=_VICTIM, incarnation=_VICTIM, host=_VICTIM, detail=kind, rank=1)
+    failure_class: FailureClass = "hang" if kind == "hang" else "process_crash"
+    cause = Cause(failure_class=failure_class, node_id=_VICTIM, incarnation=_VICTIM, host=_VICTIM, detail=kind, rank=1)
     return Evidence(
         generation=1, reporter=_VICTIM, incarnation=_VICTIM, weight="primary", cause=cause, boot_id="", at_ms=0
     )
@@ -160,16 +165,17 @@ class _Hosts:
     def _active_fails(self, fault: Fault) -> None:
         node = fault.node
         at_s = fault.at_s
-        oldest = int(self.policy.strikes_window_s) + 1  # no older strike counts, so all of them are one question
-        ages = tuple(min(oldest, int(at_s - s)) for s in self.strikes_s.get(node, ()))
-        answer = reaction(self.policy, fault.kind, has_standby=bool(self.spare), strikes_s=ages)
+        max_age_s = int(self.policy.strikes_window_s) + 1  # no older strike counts, so all of them are one question
+        ages = tuple(min(max_age_s, int(at_s - strike_s)) for strike_s in self.strikes_s.get(node, ()))
+        outcome = reaction(self.policy, fault.kind, has_standby=bool(self.spare), strikes_s=ages)
+
         self.strikes_s.pop(node, None)
-        if answer.slot == "trains":
+        if outcome.slot == "trains":
             self.ailing[node] = fault
-        elif answer.slot == "restarts":
-            self.strikes_s[node] = tuple(at_s - age for age in answer.strikes_s)
+        elif outcome.slot == "restarts":
+            self.strikes_s[node] = tuple(at_s - age for age in outcome.strikes_s)
             self.found.append(Interruption(at_s, fault.kind, filled_s=at_s))
-        elif answer.slot == "taken":
+        elif outcome.slot == "taken":
             self._leaves(node, at_s + fault.repair_s)
             del self.spare[next(iter(self.spare))]
             self.found.append(Interruption(at_s, fault.kind, filled_s=at_s))
@@ -184,20 +190,24 @@ class _Hosts:
         heapq.heappush(self.returns, (until_s, node))
 
     def return_until(self, now_s: float) -> None:
-        while self.returns and self.returns[0][0] <= now_s:
-            at_s, node = heapq.heappop(self.returns)
+        while self.returns:
+            at_s, node = self.returns[0]
+            if at_s > now_s:
+                break
+            heapq.heappop(self.returns)
             if self.back_s.get(node) != at_s:  # it has failed again before its return
                 continue
+
             del self.back_s[node]
             if self.empty:
                 fault = self.empty.popleft()
-                is_late = at_s - fault.at_s > JOIN_TIMEOUT_S
-                answer = reaction(self.policy, fault.kind, has_standby=False, wait_over=is_late)
-                self.found.append(Interruption(fault.at_s, fault.kind, filled_s=at_s, ends=answer.slot == "ends"))
+                timed_out = at_s - fault.at_s > JOIN_TIMEOUT_S
+                outcome = reaction(self.policy, fault.kind, has_standby=False, wait_over=timed_out)
+                self.found.append(Interruption(fault.at_s, fault.kind, filled_s=at_s, ends=outcome.slot == "ends"))
             elif self.ailing:
-                worse = self.ailing[next(iter(self.ailing))]
-                self._leaves(worse.node, at_s + worse.repair_s)
-                self.found.append(Interruption(at_s=at_s, kind=worse.kind, filled_s=at_s))
+                health_fault = next(iter(self.ailing.values()))
+                self._leaves(health_fault.node, at_s + health_fault.repair_s)
+                self.found.append(Interruption(at_s=at_s, kind=health_fault.kind, filled_s=at_s))
             else:
                 self.spare[node] = None
 

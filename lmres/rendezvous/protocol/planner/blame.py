@@ -65,13 +65,17 @@ def device_source(cause: Cause | None) -> ErrorSource | None:
 
 def witnesses(view: View, newest: Plan, done: frozenset[str]) -> list[FaultWitness]:
     """Return the evidence of this generation and the nodes that have gone, in order of arrival."""
-    found = [
+    faults = [
         FaultWitness(e.weight, stored.created, e.cause, e.boot_id, e.at_ms, fit=e.fit, attributed=e.attributed)
         for stored, e in view.under(Evidence, newest.generation)
         if e.reaction == "recover"
     ]
-    found += filter(None, (gone_witness(view, node) for node in newest.active if node.node_id not in done))
-    return sorted(found, key=lambda w: w.revision)
+    for node in newest.active:
+        if node.node_id not in done:
+            node_loss = gone_witness(view, node)
+            if node_loss is not None:
+                faults.append(node_loss)
+    return sorted(faults, key=lambda w: w.revision)
 
 
 def gone_witness(view: View, node: ActiveNode) -> FaultWitness | None:
@@ -84,8 +88,7 @@ def gone_witness(view: View, node: ActiveNode) -> FaultWitness | None:
         cause = view.gone_cause(gone)
     else:
         revision = view.revision_of(Member, node.node_id)
-        known = view.member(node.node_id) is not None
-        if known:
+        if view.member(node.node_id) is not None:
             detail = "its agent was restarted"
         else:
             detail = "no heartbeat, and its registration can not be read"
@@ -106,17 +109,20 @@ def first_cause(found: list[FaultWitness]) -> FaultWitness | None:
         return None
     if any(device_source(w.cause) in ("hardware", "program") for w in found):  # that explains the unclear errors
         found = [w for w in found if device_source(w.cause) != "unclear"]
-    found = [w for w in found if w.cause.trouble] or found  # NaN explains the exception that it raises
-    best = min(found, key=lambda w: (WEIGHT_ORDER[w.weight], w.revision))
-    if not best.boot_id:
-        return best
-    neighbours = [w for w in found if w.boot_id == best.boot_id]
+    numerical_faults = [w for w in found if w.cause.trouble]
+    if numerical_faults:  # NaN explains the exception that it raises
+        found = numerical_faults
+    strongest = min(found, key=lambda w: (WEIGHT_ORDER[w.weight], w.revision))
+    if not strongest.boot_id:
+        return strongest
+
+    same_host = [w for w in found if w.boot_id == strongest.boot_id]
     by_clock = attrgetter("at_ms", "revision")
-    first = min((w for w in neighbours if w.weight == best.weight), key=by_clock)
-    if first.cause.exit_status == -signal.SIGKILL:
-        exited = [w for w in neighbours if (w.cause.exit_status or 0) > 0 and w.weight == "ambiguous"]
-        return min([first, *exited], key=by_clock)
-    return first
+    earliest = min((w for w in same_host if w.weight == strongest.weight), key=by_clock)
+    if earliest.cause.exit_status == -signal.SIGKILL:
+        exited = [w for w in same_host if (w.cause.exit_status or 0) > 0 and w.weight == "ambiguous"]
+        return min([earliest, *exited], key=by_clock)
+    return earliest
 
 
 def is_clear(first: FaultWitness | None, found: list[FaultWitness]) -> bool:
@@ -125,12 +131,15 @@ def is_clear(first: FaultWitness | None, found: list[FaultWitness]) -> bool:
     A broken connection blames no node. If workers on several nodes ended with ambiguous exits, all but one are
     consequences, and it is not known which one is the cause. The same holds for unclear errors of GPUs.
     """
-    if first is not None and device_source(first.cause) == "unclear":
-        return len({w.cause.node_id for w in found if device_source(w.cause) == "unclear"}) == 1
-    if first is None or first.weight == "primary":
-        return first is None or first.attributed
-    doubtful = {w.cause.node_id for w in found if w.weight == "ambiguous"}
-    return first.weight == "ambiguous" and len(doubtful) == 1
+    if first is None:
+        return True
+    if device_source(first.cause) == "unclear":
+        affected_nodes = {w.cause.node_id for w in found if device_source(w.cause) == "unclear"}
+        return len(affected_nodes) == 1
+    if first.weight == "primary":
+        return first.attributed
+    ambiguous_nodes = {w.cause.node_id for w in found if w.weight == "ambiguous"}
+    return first.weight == "ambiguous" and len(ambiguous_nodes) == 1
 
 
 def next_streak(newest: Plan, first: FaultWitness | None, clear: bool, generation_ms: int, resume_step: int) -> Streak:
@@ -140,23 +149,24 @@ def next_streak(newest: Plan, first: FaultWitness | None, clear: bool, generatio
     the same if the run has made progress, that is if the next generation restores a later step than this one did. But
     a newer state on the way to the same failing step is no progress.
     """
-    if first is not None:
-        signature = _signature(first, clear, restored=resume_step > 0)
-    else:
-        signature = ""
-    if first is None or not signature:
+    if first is None:
         return Streak()
+    signature = _signature(first, clear, restored=resume_step > 0)
+    if not signature:
+        return Streak()
+
     step = first.cause.step
-    before = newest.streak
+    previous = newest.streak
     if signature.startswith(_ON_DEVICE) and _is_again(signature, step, newest):
-        signature = before.signature  # the step may differ a little
+        signature = previous.signature  # the step may differ a little
+
     new_steps = (step or 0) - newest.recovery_step
     is_comparable = bool(step) or first.cause.in_set_up or generation_ms <= SOON_MS
     no_progress = resume_step <= newest.recovery_step or bool(step)
     after_restore = newest.recovery_step > 0 and signature != newest.fallback.own_failure
     if _is_again(signature, step, newest) and is_comparable and (no_progress or first.cause.after_loop):
-        is_late = before.is_late or new_steps > 0
-        return replace(before, count=before.count + 1, after_restore=after_restore, is_late=is_late)
+        is_late = previous.is_late or new_steps > 0
+        return replace(previous, count=previous.count + 1, after_restore=after_restore, is_late=is_late)
     after_restore = after_restore and new_steps <= NEAR_STEPS
     return Streak(signature=signature, count=1, after_restore=after_restore, is_late=new_steps > 0)
 
@@ -167,18 +177,23 @@ def _is_again(signature: str, step: int | None, newest: Plan) -> bool:
     The step is not compared if the program started by itself without our parts, because its first step is then not
     known. Without seeking (``direct``) the loop begins anew, so it comes to the same place that many steps later.
     """
-    what = signature.rpartition(_STEP)[0]
-    if signature == newest.streak.signature:
+    previous = newest.streak.signature
+    if signature == previous:
         return True
+    failure, _, _ = signature.rpartition(_STEP)
     if newest.fallback.hands_off and not newest.recovery_step:
-        return what == newest.streak.signature.rpartition(_STEP)[0]
-    if what == _ON_DEVICE and step is not None:
-        places = (step, step - newest.recovery_step) if newest.fallback.direct else (step,)
-        leads = range(-_HOST_LEAD_STEPS, _HOST_LEAD_STEPS + 1)
-        return any(newest.streak.signature == f"{what}{_STEP}{place + lead}" for place in places for lead in leads)
-    return bool(
-        newest.fallback.direct and step and newest.streak.signature == f"{what}{_STEP}{step - newest.recovery_step}"
-    )
+        previous_failure, _, _ = previous.rpartition(_STEP)
+        return failure == previous_failure
+
+    if failure == _ON_DEVICE and step is not None:
+        candidate_steps = [step]
+        if newest.fallback.direct:
+            candidate_steps.append(step - newest.recovery_step)
+        offsets = range(-_HOST_LEAD_STEPS, _HOST_LEAD_STEPS + 1)
+        return any(previous == f"{failure}{_STEP}{base + offset}" for base in candidate_steps for offset in offsets)
+    if newest.fallback.direct and step:
+        return previous == f"{failure}{_STEP}{step - newest.recovery_step}"
+    return False
 
 
 def _signature(first: FaultWitness, clear: bool, *, restored: bool) -> str:
@@ -197,23 +212,26 @@ def _signature(first: FaultWitness, clear: bool, *, restored: bool) -> str:
         return f"{_ON_DEVICE}{_STEP}{cause.step}"  # which call, library or thread meets the error first is chance
     if cause.after_loop:
         return f"after the loop{_STEP}"  # an upload may fail in another way each time
+
     if not clear:
-        what = "several workers, no clear cause"
+        description = "several workers, no clear cause"
     elif cause.exception is not None:
         lines = cause.exception.message.strip().splitlines()
-        what = f"{cause.exception.type_name}: {_NUMBER.sub('#', lines[0][:200]) if lines else ''}"
+        first_line = lines[0][:200] if lines else ""
+        description = f"{cause.exception.type_name}: {_NUMBER.sub('#', first_line)}"
     elif cause.rank is not None and cause.exit_status is not None:
         if cause.exit_status < 0 and not cause.step:
             return ""
-        what = f"rank {cause.rank} {cause.detail.partition(OWN_MEMORY)[0]}"
+        detail, _, _ = cause.detail.partition(OWN_MEMORY)
+        description = f"rank {cause.rank} {detail}"
     elif (traits.workers == "stuck" or traits.voids_state) and cause.step:
-        what = f"rank {cause.rank}"
+        description = f"rank {cause.rank}"
     elif cause.failure_class == "node_lost" and cause.step:
-        what = f"slot {first.slot}"
+        description = f"slot {first.slot}"
     else:
         return ""
     failure_class = cause.failure_class if clear else "unknown"
-    return f"{failure_class} | {what}{_STEP}{cause.step}"
+    return f"{failure_class} | {description}{_STEP}{cause.step}"
 
 
 def charged_node(first: FaultWitness | None, newest: Plan, missing: frozenset[str]) -> ActiveNode | None:
@@ -230,12 +248,12 @@ def next_strikes(
 ) -> tuple[Strike, ...]:
     """Return the strikes that still count, with a new one for the ``charged`` node if there is one."""
     window_ms = int(policy.strikes_window_s * 1000)
-    kept = [s for s in newest.strikes if run_ms - s.at_run_ms <= window_ms]
+    strikes = [s for s in newest.strikes if run_ms - s.at_run_ms <= window_ms]
     if charged is not None and first is not None and _is_striking(first.cause, newest, streak):
         # A strike for bad numbers stays only if the same steps were finite when they were repeated.
         is_hardware = device_source(first.cause) == "hardware" or first.cause.trouble is not None
-        kept.append(Strike(node_id=charged.node_id, at_run_ms=run_ms, is_hardware=is_hardware))
-    return tuple(kept)
+        strikes.append(Strike(node_id=charged.node_id, at_run_ms=run_ms, is_hardware=is_hardware))
+    return tuple(strikes)
 
 
 def _is_striking(cause: Cause, newest: Plan, streak: Streak) -> bool:
@@ -245,19 +263,21 @@ def _is_striking(cause: Cause, newest: Plan, streak: Streak) -> bool:
     if newest.group is not None and cause.exit_status == ExitCode.INFRASTRUCTURE_LOST:
         return False  # the worker must start again because of another replica
     source = device_source(cause)
-    before = newest.cause
-    if source == "unclear" and before is not None and device_source(before) == "unclear":
-        return before.node_id == cause.node_id or all(node.node_id != before.node_id for node in newest.active)
+    previous_cause = newest.cause
+    if source == "unclear" and previous_cause is not None and device_source(previous_cause) == "unclear":
+        return previous_cause.node_id == cause.node_id or all(
+            node.node_id != previous_cause.node_id for node in newest.active
+        )
     return source != "memory" and traits_of(cause.failure_class).fault_of == "unclear"
 
 
 def follows_the_step(cause: Cause, newest: Plan, streak: Streak) -> bool:
     """Return whether this is an unclear error of a GPU that two nodes have had at the same step, one after the other.
     ``streak`` includes it."""
-    before = newest.cause
-    if before is None or not device_source(before) == device_source(cause) == "unclear":
+    previous_cause = newest.cause
+    if previous_cause is None or device_source(previous_cause) != "unclear" or device_source(cause) != "unclear":
         return False
     if not cause.step or streak.signature != newest.streak.signature:
         return False
     was_excused = newest.verdict == "attributed" and all(strike.node_id != cause.node_id for strike in newest.strikes)
-    return before.node_id != cause.node_id or was_excused
+    return previous_cause.node_id != cause.node_id or was_excused

@@ -79,78 +79,101 @@ def charges(
 
     ``plan``: of the generation that the event is about. ``replace``: the policy replaces nodes, and not only reports.
     """
-    found = msgspec.convert(event, VaultDifference)
-    check = found.check
-    step = found.step
-    trusted = found.trusted
-    what = _what(check, found.what, found.ranks)
-    right = tuple(sorted(rank for group in found.groups for rank in group if rank not in found.ranks))
-    reaction: Literal["recover", "replace", "report"] = "report"
-    if replace:
-        reaction = "replace" if check in ("again", "cleared") else "recover"
+    difference = msgspec.convert(event, VaultDifference)
+    check = difference.check
+    step = difference.step
+    trusted = difference.trusted
+    subject = _what(check, difference.what, difference.ranks)
+    correct_ranks = tuple(sorted(rank for group in difference.groups for rank in group if rank not in difference.ranks))
+    reaction: Literal["recover", "replace", "report"]
+    if not replace:
+        reaction = "report"
+    elif check in ("again", "cleared"):
+        reaction = "replace"
+    else:
+        reaction = "recover"
 
-    def accuse(rank: int, place: Plan, detail: str) -> Cause:
+    def cause_for_rank(rank: int, fault_plan: Plan, detail: str) -> Cause:
         slot, local_rank = divmod(rank, local_world_size)
-        more = {"rank": rank, "local_rank": local_rank, "step": step}
-        return view.cause(place.active[slot], "silent_corruption", detail, **more)
+        return view.cause(
+            fault_plan.active[slot], "silent_corruption", detail, rank=rank, local_rank=local_rank, step=step
+        )
 
     if check == "again":
         detail = (
-            f"had different parameters or optimizer state than {ranks(right)};"
+            f"had different parameters or optimizer state than {ranks(correct_ranks)};"
             " when the steps were repeated, all ranks agreed with the others"
         )
         # The plan of the generation in which the difference was first seen.
-        place = next((p for p in view.plans_after(0) if p.origin == found.then), plan)
+        fault_plan = next((p for p in view.plans_after(0) if p.origin == difference.then), plan)
         return tuple(
-            Charge(cause=accuse(rank, place, detail), reaction=reaction, attributed=True)
-            for rank in _one_per_node(found.ranks, place, local_world_size)
-            if place.active[rank // local_world_size] in plan.active  # a node that has left can not be replaced
+            Charge(cause=cause_for_rank(rank, fault_plan, detail), reaction=reaction, attributed=True)
+            for rank in _one_per_node(difference.ranks, fault_plan, local_world_size)
+            if fault_plan.active[rank // local_world_size] in plan.active  # a node that has left can not be replaced
         )
     if check == "once":
-        return (Charge(cause=_cause(me, _once(found.ranks, what), step), reaction="report"),)
-    before = view.get(Plan, plan.from_generation)
-    replaced = _replaced(plan, before)
+        return (Charge(cause=_cause(me, _once(difference.ranks, subject), step), reaction="report"),)
+
+    previous_plan = view.get(Plan, plan.from_generation)
+    replaced = _replaced(plan, previous_plan)
     if check == "cleared":
-        if before is None or replaced is None:
+        if previous_plan is None or replaced is None:
             return ()
-        detail = f"differed in {what}; the difference is gone since another node has slot {replaced.slot}"
-        cause = accuse(replaced.slot * local_world_size, before, detail)
+        detail = f"differed in {subject}; the difference is gone since another node has slot {replaced.slot}"
+        cause = cause_for_rank(replaced.slot * local_world_size, previous_plan, detail)
         return (Charge(cause=cause, reaction=reaction, attributed=True),)
-    is_spoilt = check == "state" and found.ranks and right  # values that are not finite need no majority
-    if is_spoilt:
-        opinion = Opinion(wrong=found.ranks, right=right)
+
+    is_nonfinite = (
+        check == "state" and difference.ranks and correct_ranks
+    )  # values that are not finite need no majority
+    if is_nonfinite:
+        verdict = Opinion(wrong=difference.ranks, right=correct_ranks)
     else:
-        opinion = judge(found.groups)
-    if check == "replay" and not opinion.attributed and replaced is not None:
-        new = [side for side in found.groups if any(rank // local_world_size == replaced.slot for rank in side)]
-        stayed = [side for side in found.groups if side not in new]
-        if len(new) == len(stayed) == 1:  # the same two differ again after one was replaced
-            opinion = Opinion(wrong=stayed[0], right=new[0])
-    doubt = _DOUBT if check == "replay" and trusted is None else ""
-    if not opinion.attributed:
-        two = check == "replay" and replace
-        nodes = {n.slot: n.node_id for n in plan.active}
-        differing = (rank for group in found.groups for rank in group if two and rank // local_world_size in nodes)
-        suspects = tuple(Suspect(node_id=nodes[rank // local_world_size], rank=rank) for rank in differing)
-        cause = _cause(me, _undecided(found.groups, what, step) + doubt, step, suspects)
-        return (Charge(cause=cause, reaction=reaction, evict=two, trusted=trusted),)
-    detail = f"differs from {ranks(opinion.right)} in {what}{doubt}"
-    causes = (accuse(rank, plan, detail) for rank in _one_per_node(opinion.wrong, plan, local_world_size))
+        verdict = judge(difference.groups)
+    if check == "replay" and not verdict.attributed and replaced is not None:
+        new_sides = [
+            side for side in difference.groups if any(rank // local_world_size == replaced.slot for rank in side)
+        ]
+        old_sides = [side for side in difference.groups if side not in new_sides]
+        if len(new_sides) == len(old_sides) == 1:  # the same two differ again after one was replaced
+            verdict = Opinion(wrong=old_sides[0], right=new_sides[0])
+
+    warning = _DOUBT if check == "replay" and trusted is None else ""
+    if not verdict.attributed:
+        needs_tiebreak = check == "replay" and replace
+        suspects = _suspects(difference.groups, plan, local_world_size) if needs_tiebreak else ()
+        cause = _cause(me, _undecided(difference.groups, subject, step) + warning, step, suspects)
+        return (Charge(cause=cause, reaction=reaction, evict=needs_tiebreak, trusted=trusted),)
+
+    detail = f"differs from {ranks(verdict.right)} in {subject}{warning}"
+    causes = (cause_for_rank(rank, plan, detail) for rank in _one_per_node(verdict.wrong, plan, local_world_size))
     return tuple(Charge(cause=c, reaction=reaction, evict=replace, attributed=True, trusted=trusted) for c in causes)
 
 
 def charge_of_replica(found: Difference, me: Member, *, rank: int, local_rank: int, pid: int) -> Charge:
     """Return the evidence that follows from the report of this node's worker. A worker reports no other one."""
-    what = _what(found.check, found.what)
+    subject = _what(found.check, found.what)
     reaction: Literal["recover", "report"] = "recover" if found.leaves else "report"
     if found.check == "once":
-        return Charge(cause=_cause(me, _once((found.rank,), what), found.step), reaction="report")
-    opinion = judge(found.groups)
-    if not opinion.attributed:
-        return Charge(cause=_cause(me, _undecided(found.groups, what, found.step), found.step), reaction=reaction)
-    cause = _cause(me, f"differs from {ranks(opinion.right)} in {what}", found.step)
+        return Charge(cause=_cause(me, _once((found.rank,), subject), found.step), reaction="report")
+    verdict = judge(found.groups)
+    if not verdict.attributed:
+        return Charge(cause=_cause(me, _undecided(found.groups, subject, found.step), found.step), reaction=reaction)
+    cause = _cause(me, f"differs from {ranks(verdict.right)} in {subject}", found.step)
     cause = replace(cause, node_id=me.node_id, incarnation=me.incarnation, rank=rank, local_rank=local_rank, pid=pid)
     return Charge(cause=cause, reaction=reaction, evict=found.leaves, attributed=True)
+
+
+def _suspects(groups: Sequence[Sequence[int]], plan: Plan, local_world_size: int) -> tuple[Suspect, ...]:
+    """Return the ranks of all groups, with the nodes on which they run."""
+    node_by_slot = {node.slot: node.node_id for node in plan.active}
+    suspects = []
+    for group in groups:
+        for rank in group:
+            slot = rank // local_world_size
+            if slot in node_by_slot:
+                suspects.append(Suspect(node_id=node_by_slot[slot], rank=rank))
+    return tuple(suspects)
 
 
 def _once(unsteady: Sequence[int], what: str) -> str:
@@ -158,7 +181,8 @@ def _once(unsteady: Sequence[int], what: str) -> str:
 
 
 def _undecided(groups: Sequence[Sequence[int]], what: str, step: int) -> str:
-    return f"{' against '.join(map(ranks, groups))} in {what}, after step {step}: it is not known which is wrong"
+    sides = " against ".join(map(ranks, groups))
+    return f"{sides} in {what}, after step {step}: it is not known which is wrong"
 
 
 def _replaced(plan: Plan, before: Plan | None) -> ActiveNode | None:
@@ -166,7 +190,9 @@ def _replaced(plan: Plan, before: Plan | None) -> ActiveNode | None:
     if before is None or plan.failure_class != "silent_corruption" or plan.verdict != "inconclusive":
         return None
     changed = [old for old, new in zip(before.active, plan.active, strict=False) if old != new]
-    return changed[0] if len(changed) == 1 else None
+    if len(changed) != 1:
+        return None
+    return changed[0]
 
 
 def _what(check: str, part: str, not_finite: Sequence[int] = ()) -> str:
@@ -174,17 +200,18 @@ def _what(check: str, part: str, not_finite: Sequence[int] = ()) -> str:
         if not_finite:
             return "parameters that are not finite"
         return "parameters or optimizer state"
-    return f"the output of {part.partition('|')[0]} for the same inputs"
+    module_name, _, _ = part.partition("|")
+    return f"the output of {module_name} for the same inputs"
 
 
 def _one_per_node(wrong: tuple[int, ...], plan: Plan, local_world_size: int) -> list[int]:
     """Return the lowest of these ranks on each node."""
-    first: dict[int, int] = {}
+    lowest_by_slot: dict[int, int] = {}
     for rank in sorted(wrong):
         slot = rank // local_world_size
         if slot < len(plan.active):
-            first.setdefault(slot, rank)
-    return list(first.values())
+            lowest_by_slot.setdefault(slot, rank)
+    return list(lowest_by_slot.values())
 
 
 def _cause(me: Member, detail: str, step: int, suspects: tuple[Suspect, ...] = ()) -> Cause:

@@ -70,29 +70,37 @@ def decide(
         return Wait(reason="the run has no configuration yet")
     if view.finished is not None:
         return Wait(reason="the run is over", freeze=view.finished.files is not None)
+
     rules = RecoveryRules(view, config, policy, observed, checkpointing, watched)
     if newest is None:
         return _start(rules)
     if newest.action == "stop":
         return Wait(reason=f"the run was stopped: {newest.reason}")
-    unclear = ", ".join(n.node_id for n in newest.active if n.node_id in observed.unreadable)
-    if unclear:  # a live agent repairs its registration with its next heartbeat
-        return Wait(reason=f"the registration of {unclear} can not be read; waiting to see whether it is alive")
+    unreadable = ", ".join(n.node_id for n in newest.active if n.node_id in observed.unreadable)
+    if unreadable:  # a live agent repairs its registration with its next heartbeat
+        return Wait(reason=f"the registration of {unreadable} can not be read; waiting to see whether it is alive")
+
     spare = vacancies.spare_count(view)
     others_wait = policy.on_no_standby != "fail"
     shutdown = preemption.shutdown(view, newest, spare=spare, phase=observed.leaving, others_wait=others_wait)
     done = view.by_node(Done, newest.generation)
     if shutdown is not None:
-        has_use = observed.step > newest.recovery_step and not blame.witnesses(view, newest, frozenset(done))
-        pause = has_use and may_pause(rules, newest, shutdown)
-        return wait_to_leave(rules, newest, shutdown, pause=pause) or last_plan(rules, newest, shutdown, pause=pause)
+        is_training = observed.step > newest.recovery_step and not blame.witnesses(view, newest, frozenset(done))
+        pause = is_training and may_pause(rules, newest, shutdown)
+        if wait := wait_to_leave(rules, newest, shutdown, pause=pause):
+            return wait
+        return last_plan(rules, newest, shutdown, pause=pause)
+
     if all(n.node_id in done and done[n.node_id].incarnation == n.incarnation for n in newest.active):
         reason = f"{counted(len(newest.active), 'node')} of generation {newest.generation} ended with exit code 0"
         files = final_files(rules, newest)
         if isinstance(files, Wait):
             return files
         return succeeded(newest, reason, files)
-    return signals.deliver(rules, newest) or recover(rules, newest, frozenset(done))
+
+    if wait := signals.deliver(rules, newest):
+        return wait
+    return recover(rules, newest, frozenset(done))
 
 
 class RecoveryRules(Facts):
@@ -103,51 +111,66 @@ class RecoveryRules(Facts):
 
         ``needed``: only these nodes count.
         """
-        found = unknown(self.view, self.known)
-        names = sorted(n for n in found if needed is None or n in needed)
+        pending = unknown(self.view, self.known)
+        names = sorted(n for n in pending if needed is None or n in needed)
         if not names:
             return None
-        what = "; ".join(f"{n} {found[n]}" for n in names[:_MAX_NAMED])
-        what += f"; and {counted(len(names) - _MAX_NAMED, 'more node')}" if len(names) > _MAX_NAMED else ""
-        place = f" in {self.checkpointing.directory}" if newest is None else ""
+
+        details = "; ".join(f"{n} {pending[n]}" for n in names[:_MAX_NAMED])
+        if len(names) > _MAX_NAMED:
+            details += f"; and {counted(len(names) - _MAX_NAMED, 'more node')}"
+        location = f" in {self.checkpointing.directory}" if newest is None else ""
         if not self.observed.state_overdue:
-            reason = f"waiting to learn which state there is{place}: {what}"
+            reason = f"waiting to learn which state there is{location}: {details}"
             return Wait(reason=reason, for_state=True, freeze=True, unreported=unreported(self.view))
-        reason = f"it is still not known which state there is{place}: {what}; start the job again when that is repaired"
+        reason = (
+            f"it is still not known which state there is{location}: {details}; "
+            "start the job again when that is repaired"
+        )
         if newest is None:
             return _never_started(f"{reason}; {_anew(self)}", ExitCode.INFRASTRUCTURE_LOST)
         plan = planning.stop_plan(newest, self.observed.generation_ms, reason, ExitCode.INFRASTRUCTURE_LOST)
-        return Commit(plan=_keeping(self, newest, plan, self.resume(newest, newest.active), 0), settle="now")
+        state = self.resume(newest, newest.active)
+        return Commit(plan=_keeping(self, newest, plan, state, made=0), settle="now")
 
     def wait_if_lost(self, newest: Plan, state: Resume | None, made: int, *, has_failed: bool) -> Decision | None:
         """Wait until every report is there if ``state`` would lose all steps. ``has_failed``: training has stopped."""
         if state is None or state.step or not (state.lost or made) or self.donors:
             return None
-        return self.wait_for_holdings() or (self.wait_for_state(newest) if has_failed else None)
+        if wait := self.wait_for_holdings():
+            return wait
+        if has_failed:
+            return self.wait_for_state(newest)
+        return None
 
     def fill(self, newest: Plan, case: Case) -> Decision:
         """Decide what happens to the vacant slots, and wait for what the plan needs."""
         view = self.view
         silent = self.observed.silent
-        made = self.made(newest, case.first)
-        pause = False
-        slots = vacancies.assign(view, newest, () if case.undone else case.vacancies, silent)
+        steps_made = self.made(newest, case.first)
+        to_fill = () if case.undone else case.vacancies
+        slots = vacancies.assign(view, newest, to_fill, silent)
         slots = replace(slots, undone=case.undone)
         remaining = len(newest.active) - len(slots.empty)
         can_shrink = self.policy.on_no_standby == "shrink" and elastic.may_shrink_to(self.config, remaining)
+
+        pause = False
         if case.first is None:
-            if (waits := _put_off(self, slots, made)) is not None:
-                return waits
+            if wait := _put_off(self, slots, steps_made):
+                return wait
             pause = self.checkpointing.enabled and pausing.is_possible(view, newest)
-            if pause and (waits := self.wait_for_pause(newest, slots.filled[0].reason)) is not None:
-                return waits
+            if pause:
+                wait = self.wait_for_pause(newest, slots.filled[0].reason)
+                if wait is not None:
+                    return wait
         elif slots.empty and (not can_shrink or any(v.dismissed for v in slots.empty)):
-            return no_standby(newest, self, case, slots.empty, made)
+            return no_standby(newest, self, case, slots.empty, steps_made)
+
         used = {n.node_id for n in newest.active} | {m.node_id for m in slots.chosen.values()}
-        waits = self.wait_for_holdings(silent - used)
-        if waits:
-            return replace(waits, pause=pause)
-        return restart(self, newest, case, slots, made, pause=pause)
+        wait = self.wait_for_holdings(silent - used)
+        if wait:
+            return replace(wait, pause=pause)
+        return restart(self, newest, case, slots, steps_made, pause=pause)
 
 
 def final_files(rules: RecoveryRules, newest: Plan) -> Wait | Plan | None:
@@ -157,23 +180,26 @@ def final_files(rules: RecoveryRules, newest: Plan) -> Wait | Plan | None:
     """
     if rules.checkpointing.directory is None:
         return None
-    if (waits := rules.wait_for_holdings(rules.observed.silent)) is not None:
-        return waits
+    if (wait := rules.wait_for_holdings(rules.observed.silent)) is not None:
+        return wait
     state = rules.resume(newest, newest.active)
     if state is None or not state.step:
         return None
-    ends = rules.view.by_node(Done, newest.generation).values()
-    made = max([state.step, *(done.step or 0 for done in ends)])
+
+    done_reports = rules.view.by_node(Done, newest.generation).values()
+    steps_made = max([state.step, *(done.step or 0 for done in done_reports)])
     plan = planning.stop_plan(newest, rules.observed.generation_ms, "", ExitCode.SUCCEEDED)
-    plan = _with_files(rules, newest, plan, state, made)
-    if any(done.has_stopped_itself for done in ends):
+    plan = _with_files(rules, newest, plan, state, steps_made)
+    if any(done.has_stopped_itself for done in done_reports):
         reason = f"{plan.reason}; the program has stopped itself, and the next job continues it"
         return replace(plan, reason=reason, has_stopped_itself=True)
-    return replace(plan, is_finished=plan.recovery_step == made or None)
+    has_last_step = plan.recovery_step == steps_made
+    return replace(plan, is_finished=has_last_step or None)
 
 
 def succeeded(newest: Plan, reason: str, files: Plan | None) -> Finished:
-    reason += files.reason if files is not None else ""
+    if files is not None:
+        reason += files.reason
     return Finished(outcome="succeeded", exit_code=0, reason=reason, generation=newest.generation, files=files)
 
 
@@ -184,8 +210,8 @@ def _never_started(reason: str, code: ExitCode) -> Finished:
 def _anew(rules: RecoveryRules) -> str:
     directory = rules.checkpointing.directory
     option = "--id" if rules.config.is_of_prefix else "--rdzv-id"
-    ways = f"use another {option} or checkpoint.durable.directory, or move the run's folder out of {directory}"
-    return f"to start anew or from the program's own checkpoint, {ways}"
+    remedies = f"use another {option} or checkpoint.durable.directory, or move the run's folder out of {directory}"
+    return f"to start anew or from the program's own checkpoint, {remedies}"
 
 
 def _refusal(rules: RecoveryRules, why: str) -> str:
@@ -198,12 +224,15 @@ def _start(rules: RecoveryRules) -> Decision:
         if stop.store_host:
             return _never_started(f"the run has not started: {stop.reason}", ExitCode.INFRASTRUCTURE_LOST)
         return _never_started(f"stopped by the operator before it started: {stop.reason}", ExitCode.TRAINING_FAILED)
-    found = first_nodes(rules)
-    if isinstance(found, Wait):
-        return found
-    ready, reason = found
+
+    selection = first_nodes(rules)
+    if isinstance(selection, Wait):
+        return selection
+    ready, reason = selection
     size = elastic.group_size(rules.config, len(ready))
-    return first_plan(rules, planning.active_nodes(ready[:size]), tuple(m.node_id for m in ready[size:]), reason)
+    active = planning.active_nodes(ready[:size])
+    standby = tuple(m.node_id for m in ready[size:])
+    return first_plan(rules, active, standby, reason)
 
 
 def first_nodes(rules: RecoveryRules) -> Wait | tuple[list[Member], str]:
@@ -223,15 +252,19 @@ def first_nodes(rules: RecoveryRules) -> Wait | tuple[list[Member], str]:
             return Wait(reason=reason, freeze=True)
         # Training on unhealthy nodes is better than not training.
         reason += "; no healthy node has joined, so the run starts with these"
-    if (waits := rules.wait_for_holdings()) is not None:
-        return waits
+
+    if wait := rules.wait_for_holdings():
+        return wait
     if rules.observed.awaits_order and ordering.may_change(view.live_members(), rules.config):
         if rules.config.elastic is not None:
             return Wait(reason=f"{reason}; waiting for more nodes until last_call_timeout", freeze=True)
         return Wait(reason=f"{reason}; waiting a moment for nodes that may come before them", freeze=True)
-    needed = max(0, min_nodes - len(ready))
-    first = ordering.first_slots(ready + unhealthy[:needed], rules.config)
-    return first + (unhealthy[needed:] if needed else []), reason
+
+    shortfall = max(0, min_nodes - len(ready))
+    ordered = ordering.first_slots(ready + unhealthy[:shortfall], rules.config)
+    if shortfall:
+        return ordered + unhealthy[shortfall:], reason
+    return ordered, reason
 
 
 def first_plan(rules: RecoveryRules, active: tuple[ActiveNode, ...], standby: tuple[str, ...], reason: str) -> Decision:
@@ -243,15 +276,19 @@ def first_plan(rules: RecoveryRules, active: tuple[ActiveNode, ...], standby: tu
             node_id = min(unreadable)
             return _never_started(_refusal(rules, f"on {node_id}, {unreadable[node_id]}"), ExitCode.BAD_CONFIGURATION)
         # A node with a slot must read its state there. A standby matters only if no other node has found one.
-        if waits := rules.wait_for_state(None, {n.node_id for n in active} if state.step else None):
-            return waits
+        needed = {n.node_id for n in active} if state.step else None
+        if wait := rules.wait_for_state(None, needed):
+            return wait
+
     if state is not None and state.refused and rules.policy.on_no_standby == "shrink":
         state = rules.resume(None, active, by_itself=True)
-        reason_to_begin = "the states in files are of a group of another size, and stay there"
-        fallback = Fallback(reason=reason_to_begin, begins_again=True)
+        fallback_reason = "the states in files are of a group of another size, and stay there"
+        fallback = Fallback(reason=fallback_reason, begins_again=True)
     if state is not None and state.lost:
         return _never_started(_refusal(rules, state.words), ExitCode.BAD_CONFIGURATION)
-    if skipped := numbers.joined(each for held in rules.known.held for each in held.skipped):
+
+    skipped = numbers.joined(step_range for inventory in rules.known.held for step_range in inventory.skipped)
+    if skipped:
         reason += f"; {numbers.left_out(skipped)}, as the files skipped-FIRST-LAST in the run's folder say"
     plan = Plan(
         generation=1,
@@ -279,9 +316,12 @@ def wait_to_leave(rules: RecoveryRules, newest: Plan, shutdown: preemption.Shutd
     """Decide for nodes that leave without a replacement. None: the last plan is due."""
     if shutdown.gathering:
         return Wait(reason=shutdown.reason)
-    moving = rules.wait_for_pause(newest, shutdown.reason) if pause else None
-    if moving is not None or shutdown.whole:
-        return moving
+    if pause:
+        wait = rules.wait_for_pause(newest, shutdown.reason)
+        if wait is not None:
+            return wait
+    if shutdown.whole:
+        return None
     reason = f"{shutdown.reason}; not enough standbys are there to take over"
     return Wait(reason=reason, pause=pause, going=shutdown.nodes)
 
@@ -289,23 +329,27 @@ def wait_to_leave(rules: RecoveryRules, newest: Plan, shutdown: preemption.Shutd
 def last_plan(rules: RecoveryRules, newest: Plan, shutdown: preemption.Shutdown, *, pause: bool) -> Decision:
     """Stop the workers for good, and order the newest state to be written. ``pause``: they are paused until then."""
     observed = rules.observed
-    kept = rules.checkpointing
-    made = rules.made(newest, None)
+    checkpointing = rules.checkpointing
+    steps_made = rules.made(newest, None)
     plan = planning.stop_plan(newest, observed.generation_ms, shutdown.reason, shutdown.exit_code)
-    if not shutdown.keeps_state(kept):
-        return Commit(plan=named(replace(plan, reason=plan.reason + preemption.loss_notice(made))), settle="now")
-    if observed.leaving != "over":
-        waits = rules.wait_for_holdings(observed.silent)
-    else:
-        waits = None
-    state = None if waits else rules.resume(newest, newest.active)
-    if state is not None and state.is_doubted and observed.leaving != "over":  # the next job would continue from it
-        waits = rules.wait_for_files(newest, state)
-    if waits is not None:
-        return replace(waits, pause=pause)
-    plan = _keeping(rules, newest, plan, state, made, is_asked=True)
-    if kept.directory is None and plan.set_aside is None:
-        plan = named(replace(plan, reason=plan.reason + preemption.loss_notice(made)))
+    if not shutdown.keeps_state(checkpointing):
+        plan = replace(plan, reason=plan.reason + preemption.loss_notice(steps_made))
+        return Commit(plan=named(plan), settle="now")
+
+    has_time = observed.leaving != "over"
+    if has_time:
+        wait = rules.wait_for_holdings(observed.silent)
+        if wait is not None:
+            return replace(wait, pause=pause)
+    state = rules.resume(newest, newest.active)
+    if state is not None and state.is_doubted and has_time:  # the next job would continue from it
+        wait = rules.wait_for_files(newest, state)
+        if wait is not None:
+            return replace(wait, pause=pause)
+
+    plan = _keeping(rules, newest, plan, state, steps_made, is_asked=True)
+    if checkpointing.directory is None and plan.set_aside is None:
+        plan = named(replace(plan, reason=plan.reason + preemption.loss_notice(steps_made)))
     return Commit(plan=plan, settle="now", pause=pause)
 
 
@@ -319,14 +363,22 @@ def _keeping(
     """
     if state is None:
         return plan
-    newest_state = state.newest or (rules.known.newest_in_part() if state.silence else None)
-    has_directory = rules.checkpointing.directory is not None
-    if has_directory and (is_asked or (state.step and not is_inherited(rules.view, newest, made))):
-        plan = _with_files(rules, newest, plan, state, made)
-    aside = _unless_kept(newest_state, state if has_directory else None)
-    if aside is not None:
-        notice = planning.aside_notice(aside) + ("" if state.newest else ", as far as the nodes have it")
-        plan = replace(plan, set_aside=aside, reason=f"{plan.reason}; {notice}")
+    newest_state = state.newest
+    if newest_state is None and state.silence:
+        newest_state = rules.known.newest_in_part()
+
+    persisted = None
+    if rules.checkpointing.directory is not None:
+        if is_asked or (state.step and not is_inherited(rules.view, newest, made)):
+            plan = _with_files(rules, newest, plan, state, made)
+        persisted = state
+
+    set_aside = _unless_kept(newest_state, persisted)
+    if set_aside is not None:
+        notice = planning.aside_notice(set_aside)
+        if state.newest is None:
+            notice += ", as far as the nodes have it"
+        plan = replace(plan, set_aside=set_aside, reason=f"{plan.reason}; {notice}")
     return named(plan)
 
 
@@ -340,44 +392,56 @@ def _unless_kept(newest: tuple[int, int] | None, kept: Resume | None) -> tuple[i
 def _with_files(rules: RecoveryRules, newest: Plan, plan: Plan, state: Resume, made: int) -> Plan:
     """Return the stop plan with the order to write this state to files, from which the next run continues."""
     directory = rules.checkpointing.directory
-    size = rules.config.local_world_size
+    local_world_size = rules.config.local_world_size
     assert directory is not None
-    old = group_shape(state.topology)
-    ranks = old.world_size if old is not None else len(newest.active) * size
-    homes = {rank: newest.active[rank // size % len(newest.active)].node_id for rank in range(ranks)}
-    held = rules.known.held
-    silent = sorted(set(unreported(rules.view)).intersection(homes.values()))
-    return preemption.with_files(plan, state, held, homes=homes, silent=silent, directory=directory, made=made)
+
+    captured_shape = group_shape(state.topology)
+    if captured_shape is not None:
+        world_size = captured_shape.world_size
+    else:
+        world_size = len(newest.active) * local_world_size
+    node_by_rank = {
+        rank: newest.active[rank // local_world_size % len(newest.active)].node_id for rank in range(world_size)
+    }
+    inventories = rules.known.held
+    silent = sorted(set(unreported(rules.view)).intersection(node_by_rank.values()))
+    return preemption.with_files(
+        plan, state, inventories, homes=node_by_rank, silent=silent, directory=directory, made=made
+    )
 
 
 def _run_on(rules: RecoveryRules, newest: Plan) -> Decision:
     """Decide for a generation in which nothing is wrong."""
     view = rules.view
-    seen = rules.observed
+    observed = rules.observed
     policy = rules.policy
-    kept = rules.checkpointing
-    at_step = restarts.appointment(view, newest, policy.rehearse_at_step)
-    if (request := restarts.due_rehearsal(view, newest, at_step, seen.step)) is not None:
+    checkpointing = rules.checkpointing
+    rehearsal_step = restarts.appointment(view, newest, policy.rehearse_at_step)
+    if (request := restarts.due_rehearsal(view, newest, rehearsal_step, observed.step)) is not None:
         return restarts.rehearse(rules, newest, request)
-    is_small = growth.lacking(view, newest) > 0
+
+    is_undersized = growth.lacking(view, newest) > 0
     is_formed = view.formed(newest.generation) is not None
-    if is_small and (attempt := growth.requested(view, newest)) is not None:
-        return growth.grow(rules, newest, attempt)
-    may_grow = is_small and vacancies.candidates(view) and not growth.obstacle(view, newest, policy, kept)
-    has_stepped = is_formed and seen.step > newest.recovery_step
+    if is_undersized:
+        attempt = growth.requested(view, newest)
+        if attempt is not None:
+            return growth.grow(rules, newest, attempt)
+    may_grow = is_undersized and vacancies.candidates(view) and not growth.obstacle(view, newest, policy, checkpointing)
+    has_stepped = is_formed and observed.step > newest.recovery_step
     if may_grow and has_stepped:
-        attempt = growth.due(view, newest, policy, seen.standby_ms, seen.silent)
+        attempt = growth.due(view, newest, policy, observed.standby_ms, observed.silent)
     else:
         attempt = None
-    is_open = not is_formed or at_step is not None or restarts.requested(view, Rehearsal) is not None
-    is_steady = not (is_open or may_grow or view.problems or preemption.told_to_leave(view, newest))
+
+    is_pending = not is_formed or rehearsal_step is not None or restarts.requested(view, Rehearsal) is not None
+    is_steady = not (is_pending or may_grow or view.problems or preemption.told_to_leave(view, newest))
     reason = f"generation {newest.generation} is running"
-    pause_at = at_step if kept.enabled else None
+    pause_at = rehearsal_step if checkpointing.enabled else None
     if pause_at is not None and newest.group is None:
-        beyond = pausing.REHEARSED_STEPS
+        extra_steps = pausing.REHEARSED_STEPS
     else:
-        beyond = 0
-    return Wait(reason=reason, pause_at=pause_at, beyond=beyond, record=attempt, is_steady=is_steady)
+        extra_steps = 0
+    return Wait(reason=reason, pause_at=pause_at, beyond=extra_steps, record=attempt, is_steady=is_steady)
 
 
 def recover(rules: RecoveryRules, newest: Plan, done: frozenset[str]) -> Decision:
@@ -385,123 +449,172 @@ def recover(rules: RecoveryRules, newest: Plan, done: frozenset[str]) -> Decisio
     view = rules.view
     observed = rules.observed
     newest = numbers.with_outcome_of_repeat(view, newest)
-    found = blame.witnesses(view, newest, done) + blame.late_witnesses(view, newest, observed.late)
-    vacant = vacancies.missing(view, newest, found)
-    needed = [v for v in vacant if v.node.node_id not in done]
+    faults = blame.witnesses(view, newest, done) + blame.late_witnesses(view, newest, observed.late)
+    vacant = vacancies.missing(view, newest, faults)
+    to_fill = [v for v in vacant if v.node.node_id not in done]
     has_alarm = rules.watched and hang_reports.alarmed(view, newest) is not None
+
     if view.formed(newest.generation) is not None:
         request = restarts.requested(view, Rollback)
-    else:
-        request = None
-    if request is not None and not found and not has_alarm and not any(v.hard for v in needed):
-        return restarts.roll_back(rules, newest, request)
-    if not found and not needed and not has_alarm:
+        if request is not None and not faults and not has_alarm and not any(v.hard for v in to_fill):
+            return restarts.roll_back(rules, newest, request)
+    if not faults and not to_fill and not has_alarm:
         return _run_on(rules, newest)
-    first = blame.first_cause(found)
-    is_vague = first is not None and first.weight != "primary"
-    if (has_alarm and first is None) or (rules.watched and is_vague):
-        seen = _look(rules, newest, is_vague=is_vague)
-        if isinstance(seen, Wait):
-            return seen
-        found += seen
-        first = blame.first_cause(found)
-        if not found and not needed:
+
+    first_fault = blame.first_cause(faults)
+    is_ambiguous = first_fault is not None and first_fault.weight != "primary"
+    if (has_alarm and first_fault is None) or (rules.watched and is_ambiguous):
+        hang_faults = _look(rules, newest, is_vague=is_ambiguous)
+        if isinstance(hang_faults, Wait):
+            return hang_faults
+        faults += hang_faults
+        first_fault = blame.first_cause(faults)
+        if not faults and not to_fill:
             return Wait(reason=f"generation {newest.generation} is running; a rank is slow, and may be")
-    unheard = observed.unconfirmed - {v.node.node_id for v in vacant if v.hard}
-    if first is not None and first.weight != "primary" and unheard:
-        names = some_names(sorted(unheard))
+
+    unconfirmed = observed.unconfirmed - {v.node.node_id for v in vacant if v.hard}
+    if first_fault is not None and first_fault.weight != "primary" and unconfirmed:
+        names = some_names(sorted(unconfirmed))
         return Wait(reason=f"a worker lost the connection to a peer; waiting for a heartbeat of {names}", freeze=True)
-    if fading := vacancies.silent_neighbours(view, newest, needed, observed.silent):
-        reason = f"a node is lost; waiting for a heartbeat of {', '.join(fading)}, in the same failure domain"
+    if silent_neighbours := vacancies.silent_neighbours(view, newest, to_fill, observed.silent):
+        reason = (
+            f"a node is lost; waiting for a heartbeat of {', '.join(silent_neighbours)}, in the same failure domain"
+        )
         return Wait(reason=reason, freeze=True)
-    final = any(w.fit or w.slot is not None for w in found)  # otherwise all are late nodes, which may become ready
-    if final and (waits := rules.wait_for_holdings(observed.silent - {n.node_id for n in newest.active})):
-        return waits
+
+    # The evidence is not final if it consists only of late nodes, which may still become ready.
+    is_final = any(w.fit or w.slot is not None for w in faults)
+    if is_final:
+        silent_standbys = observed.silent - {n.node_id for n in newest.active}
+        if wait := rules.wait_for_holdings(silent_standbys):
+            return wait
     state = rules.resume(newest, newest.active)
-    if final and (waits := rules.wait_for_files(newest, state)):
-        return waits
+    if is_final:
+        wait = rules.wait_for_files(newest, state)
+        if wait is not None:
+            return wait
+
     case = planning.calm_case(newest, observed.generation_ms, state, vacant)
-    case = replace(case, first=first, final=final, clear=blame.is_clear(first, found))
-    trouble = first and first.cause.trouble
-    if trouble:
-        return _judge_numbers(rules, newest, case, trouble)
+    case = replace(case, first=first_fault, final=is_final, clear=blame.is_clear(first_fault, faults))
+    if first_fault is not None and first_fault.cause.trouble:
+        return _judge_numbers(rules, newest, case, first_fault.cause.trouble)
     return _judge(rules, newest, case)
 
 
 def _judge_numbers(rules: RecoveryRules, newest: Plan, case: Case, trouble: Trouble) -> Decision:
     """Go back for bad numbers, or end the run (``numbers.py``)."""
-    found = numbers.answer(newest, trouble, rules.policy, case.state.step if case.state is not None else 0)
-    newest = found.before
-    first = case.first
+    restore_step = case.state.step if case.state is not None else 0
+    response = numbers.answer(newest, trouble, rules.policy, restore_step)
+    newest = response.before
+    first_fault = case.first
     policy = rules.policy
-    if found.is_again:
+    if response.is_again:
         newest = numbers.without_blame(newest)
-    if found.ends:
-        reason = f"{case.cause and case.cause.headline()}; {found.words}"
+    if response.ends:
+        assert case.cause is not None
+        reason = f"{case.cause.headline()}; {response.words}"
         plan = planning.stop_plan(newest, rules.observed.generation_ms, reason, ExitCode.NO_PROGRESS, case)
-        return Commit(plan=_keeping(rules, newest, plan, case.state, rules.made(newest, first)), settle="brief")
-    lost = frozenset(v.node.node_id for v in case.vacancies if v.hard)
-    node = blame.charged_node(first, newest, lost) if found.is_new else None
-    strikes = blame.next_strikes(newest, first, node, case.streak, case.run_ms, policy)
-    vacant = vacancies.merged([*case.vacancies, *(vacancies.struck_out(node, strikes, policy) if node else ())])
-    return rules.fill(newest, replace(case, strikes=strikes, vacancies=vacant, remark=found.words))
+        return Commit(plan=_keeping(rules, newest, plan, case.state, rules.made(newest, first_fault)), settle="brief")
+
+    charged = None
+    if response.is_new:
+        lost = frozenset(v.node.node_id for v in case.vacancies if v.hard)
+        charged = blame.charged_node(first_fault, newest, lost)
+    strikes = blame.next_strikes(newest, first_fault, charged, case.streak, case.run_ms, policy)
+    vacant = list(case.vacancies)
+    if charged is not None:
+        vacant += vacancies.struck_out(charged, strikes, policy)
+    case = replace(case, strikes=strikes, vacancies=vacancies.merged(vacant), remark=response.words)
+    return rules.fill(newest, case)
 
 
 def _judge(rules: RecoveryRules, newest: Plan, case: Case) -> Decision:
     """Count the failure against the program, a node or the network. End the run if it has come too often."""
     view = rules.view
     policy = rules.policy
-    lasted_ms = rules.observed.generation_ms
-    first = case.first
+    generation_ms = rules.observed.generation_ms
+    first_fault = case.first
     cause = case.cause
     state = case.state
-    vacant = case.vacancies
-    step = state.step if state is not None else 0
-    streak = blame.next_streak(newest, first, case.clear, lasted_ms, step)
+    restore_step = state.step if state is not None else 0
+
+    streak = blame.next_streak(newest, first_fault, case.clear, generation_ms, restore_step)
     if cause and blame.follows_the_step(cause, newest, streak):
         newest = vacancies.without_cleared(newest)
-    undone = growth.undone(rules, newest, case)
-    is_network = network.is_at_fault(view, newest, first, streak)
-    outage = network.next_outage(newest, step, cause, lasted_ms, is_network=is_network)
-    crawls = 0 if is_network else fallback.next_crawls(newest, cause)
-    misfits = odd_hosts.misfits(view, newest, cause)
-    vacant = [*vacant, *misfits]
-    if not misfits:
+    reverted = growth.undone(rules, newest, case)
+    is_network = network.is_at_fault(view, newest, first_fault, streak)
+    outage = network.next_outage(newest, restore_step, cause, generation_ms, is_network=is_network)
+    low_progress_count = 0 if is_network else fallback.next_crawls(newest, cause)
+    mismatched = odd_hosts.misfits(view, newest, cause)
+    if not mismatched:
         case = replace(case, remark=odd_hosts.remark(view, newest, cause))
-    is_avoided = undone or misfits or (newest.checks_hosts and first is not None and not first.fit)  # by the next plan
-    if is_avoided or (is_network and step > newest.recovery_step):
+
+    failed_host_check = newest.checks_hosts and first_fault is not None and not first_fault.fit
+    is_avoided = reverted or mismatched or failed_host_check  # by the next plan
+    has_progress = restore_step > newest.recovery_step
+    if is_avoided or (is_network and has_progress):
         choice = fallback.uncounted(newest)
     elif is_network or fallback.is_consequence(newest, cause):
         choice = fallback.same_fallback(newest)
     elif state is None:
         choice = fallback.FallbackChoice(fallback=Fallback(), streak=streak)
     else:
-        limit = policy.no_progress_limit
-        exact = rules.checkpointing.exact
-        choice = fallback.next_fallback(newest, cause, streak, (step, state.from_origin), limit=limit, exact=exact)
-    pause_ms = network.pause_ms(outage) if is_network and outage is not None else 0
-    outage = outage and replace(outage, pause_ms=pause_ms)
+        key = (restore_step, state.from_origin)
+        choice = fallback.next_fallback(
+            newest, cause, streak, key, limit=policy.no_progress_limit, exact=rules.checkpointing.exact
+        )
+
+    pause_ms = 0
+    if outage is not None:
+        if is_network:
+            pause_ms = network.pause_ms(outage)
+        outage = replace(outage, pause_ms=pause_ms)
     if cause is not None and choice.is_counted and streak.count > 1 and not fallback.is_from_outside(cause):
         # Its cause may pass by itself, so this warm attempt and the next must not end sooner than cold ones would.
-        pause_ms = max(0, min(2 * (cause.cold_start_ms - lasted_ms), network.LONGEST_PAUSE_MS))
-    counts = (streak if choice.is_counted else None, outage if is_network else None, crawls)
-    if cause is not None and (end := _no_progress(rules, cause, *counts)):
-        plan = planning.stop_plan(newest, lasted_ms, *end, replace(case, streak=streak))
-        made = rules.made(newest, first)
-        undecided = rules.wait_if_lost(newest, state, made, has_failed=True)  # an unknown state may be progress
-        return undecided or Commit(plan=_keeping(rules, newest, plan, state, made), settle="brief")
-    lost = frozenset(v.node.node_id for v in vacant if v.hard)
-    is_leak = cause is not None and cause.has_leaked and step > newest.recovery_step
-    if choice.is_counted and not is_leak:
-        charged = blame.charged_node(first, newest, lost)
-    else:
-        charged = None
-    strikes = blame.next_strikes(newest, first, charged if case.clear else None, streak, case.run_ms, policy)
-    vacant = vacancies.merged([*vacant, *vacancies.struck(view, newest, charged, strikes, policy)])
-    checks_hosts = rules.watched and network.needs_check(newest, first, clear=case.clear)
-    case = replace(case, charged=charged, strikes=strikes, vacancies=vacant, undone=undone, checks_hosts=checks_hosts)
-    case = replace(case, streak=choice.streak, fallback=choice.fallback, crawls=crawls)
-    return rules.fill(newest, replace(case, outage=outage, pause_ms=pause_ms))
+        pause_ms = max(0, min(2 * (cause.cold_start_ms - generation_ms), network.LONGEST_PAUSE_MS))
+
+    if cause is not None:
+        counted_streak = streak if choice.is_counted else None
+        counted_outage = outage if is_network else None
+        if ending := _no_progress(rules, cause, counted_streak, counted_outage, low_progress_count):
+            reason, code = ending
+            return _stop_without_progress(rules, newest, replace(case, streak=streak), reason, code)
+
+    case = replace(
+        case,
+        vacancies=[*case.vacancies, *mismatched],
+        undone=reverted,
+        checks_hosts=rules.watched and network.needs_check(newest, first_fault, clear=case.clear),
+        streak=choice.streak,
+        fallback=choice.fallback,
+        crawls=low_progress_count,
+        outage=outage,
+        pause_ms=pause_ms,
+    )
+    is_leak = cause is not None and cause.has_leaked and has_progress
+    case = _with_strikes(rules, newest, case, streak, may_charge=choice.is_counted and not is_leak)
+    return rules.fill(newest, case)
+
+
+def _with_strikes(rules: RecoveryRules, newest: Plan, case: Case, streak: Streak, *, may_charge: bool) -> Case:
+    """Update the strikes, and vacate the slot of a faulty node that has too many strikes or no restarts left."""
+    charged = None
+    if may_charge:
+        lost = frozenset(v.node.node_id for v in case.vacancies if v.hard)
+        charged = blame.charged_node(case.first, newest, lost)
+    node_to_strike = charged if case.clear else None
+    strikes = blame.next_strikes(newest, case.first, node_to_strike, streak, case.run_ms, rules.policy)
+    evictions = vacancies.struck(rules.view, newest, charged, strikes, rules.policy)
+    return replace(case, charged=charged, strikes=strikes, vacancies=vacancies.merged([*case.vacancies, *evictions]))
+
+
+def _stop_without_progress(rules: RecoveryRules, newest: Plan, case: Case, reason: str, code: ExitCode) -> Decision:
+    """Stop a run that keeps failing. First wait for missing inventories, because a snapshot there may be progress."""
+    plan = planning.stop_plan(newest, rules.observed.generation_ms, reason, code, case)
+    steps_made = rules.made(newest, case.first)
+    if wait := rules.wait_if_lost(newest, case.state, steps_made, has_failed=True):
+        return wait
+    return Commit(plan=_keeping(rules, newest, plan, case.state, steps_made), settle="brief")
 
 
 def _no_progress(
@@ -509,8 +622,11 @@ def _no_progress(
 ) -> tuple[str, ExitCode] | None:
     """Return the reason and the exit code if this failure has come too often. It is counted in one of the three."""
     limit = rules.policy.no_progress_limit
-    if outage is not None and (reason := network.hopeless(rules.view, outage, least=limit)):
-        return f"{reason}: {cause.headline()}", ExitCode.INFRASTRUCTURE_LOST
+    if outage is not None:
+        reason = network.hopeless(rules.view, outage, least=limit)
+        if reason:
+            return f"{reason}: {cause.headline()}", ExitCode.INFRASTRUCTURE_LOST
+
     if streak is not None and fallback.has_no_progress(cause, streak, limit=limit):
         reason = f"the same failure {counted(streak.count, 'time')} in a row without a new step"
     elif crawls >= limit * fallback.CRAWL_FACTOR:
@@ -527,54 +643,58 @@ def _look(rules: RecoveryRules, newest: Plan, *, is_vague: bool) -> Wait | list[
     """
     view = rules.view
     overdue = rules.observed.inspections_overdue
-    if names := tuple(n for n in hang_reports.uninspected(view, newest) if n not in overdue):
+    names = tuple(n for n in hang_reports.uninspected(view, newest) if n not in overdue)
+    if names:
         if is_vague:
-            what = "workers lost the connection to a peer"
+            symptom = "workers lost the connection to a peer"
         else:
-            what = "a worker makes no progress"
-        reason = f"{what}; waiting for reports on the workers of {some_names(names)}"
+            symptom = "a worker makes no progress"
+        reason = f"{symptom}; waiting for reports on the workers of {some_names(names)}"
         return Wait(reason=reason, freeze=is_vague, uninspected=names)
-    found = hang_reports.localized(view, newest)
-    is_desync = found.failure_class == "collective_desync" and not found.excused
+
+    localized = hang_reports.localized(view, newest)
+    is_desync = localized.failure_class == "collective_desync" and not localized.excused
     if is_vague and not is_desync:
-        behind = hang_reports.timed_out(view, newest)
+        diagnosis = hang_reports.timed_out(view, newest)
     else:
-        behind = found
-    if behind is None or behind.excused:
+        diagnosis = localized
+    if diagnosis is None or diagnosis.excused:
         return []
-    return [hang_reports.witness(view, newest, behind)]
+    return [hang_reports.witness(view, newest, diagnosis)]
 
 
 def _put_off(rules: RecoveryRules, slots: SlotChanges, made: int) -> Wait | None:
     """Return a ``Wait`` if nodes that still train are not replaced now. Nothing has failed, so there is no hurry."""
     if slots.empty or not slots.filled:
-        wanted = (slots.kept or slots.empty)[0]
-        return Wait(reason=f"{wanted.reason}; training goes on until a standby joins")
-    why = ""
+        vacancy = (slots.kept or slots.empty)[0]
+        return Wait(reason=f"{vacancy.reason}; training goes on until a standby joins")
+
     if not slots.is_wanted and not rules.checkpointing.enabled and made:
-        why = _all_lost(made)
+        obstacle = _all_lost(made)
     elif rules.observed.abandoned == slots.wish:
-        why = "too much would be lost"
-    if not why:
+        obstacle = "too much would be lost"
+    else:
         return None
-    return Wait(reason=f"{slots.filled[0].reason}; training goes on, because {why}")
+    return Wait(reason=f"{slots.filled[0].reason}; training goes on, because {obstacle}")
 
 
 def restart(rules: RecoveryRules, newest: Plan, case: Case, slots: SlotChanges, made: int, *, pause: bool) -> Decision:
     """Decide which state the workers restore, and commit the plan. ``made``: the steps that the run has made."""
     active = slots.nodes_after(newest)
-    has_failed = bool(case.fallback.reason)
+    resume_failed = bool(case.fallback.reason)
     drops_state = bool(slots.empty) and not rules.reshards(newest)
-    if drops_state and not has_failed:
+    if drops_state and not resume_failed:
         reason = f"the captured states fit a group of {counted(len(newest.active), 'node')}, not of {len(active)}"
         case = replace(case, fallback=Fallback(reason=reason, hands_off=case.fallback.hands_off))
+
     if active == newest.active or drops_state:
         state = case.state
     else:
         state = rules.resume(newest, active)
     newest_state = state.newest if state is not None else None
-    if waits := rules.wait_if_lost(newest, state, made, has_failed=case.first is not None):
-        return waits
+    if wait := rules.wait_if_lost(newest, state, made, has_failed=case.first is not None):
+        return wait
+
     is_optional = case.first is None and newest.group is None  # a replica leaves only if others have the state
     if state is not None and state.lost and not case.fallback.reason:
         if is_optional:
@@ -582,21 +702,23 @@ def restart(rules: RecoveryRules, newest: Plan, case: Case, slots: SlotChanges, 
             return Wait(reason=reason, abandoned=slots.wish)
         case = replace(case, fallback=replace(case.fallback, reason=state.words))
     if case.fallback.reason:
-        end = _end_instead(rules, newest, case, made, has_failed=has_failed, shrinks=bool(slots.empty))
-        if end is not None:
-            return end
+        stop = _end_instead(rules, newest, case, made, has_failed=resume_failed, shrinks=bool(slots.empty))
+        if stop is not None:
+            return stop
         state = rules.resume(newest, active, by_itself=True)
+
     if state is None or not state.step:
-        if (end_of_budget := _end_without_state(rules, newest, case, made)) is not None:
-            return end_of_budget
+        if (budget_stop := _end_without_state(rules, newest, case, made)) is not None:
+            return budget_stop
         if restart_budget.is_counted(rules, newest, case):
             newest = replace(newest, restarts_without_state=(newest.restarts_without_state or 0) + 1)
         if is_optional and not slots.is_wanted and made:
             reason = f"{slots.filled[0].reason}; training goes on, because {_all_lost(made)}"
             return Wait(reason=reason, abandoned=slots.wish)
         if state is not None:
-            again = made > 0 or rules.observed.generation_ms >= SHORT_MS
-            case = replace(case, fallback=replace(case.fallback, begins_again=again, steps_made=made))
+            begins_again = made > 0 or rules.observed.generation_ms >= SHORT_MS
+            case = replace(case, fallback=replace(case.fallback, begins_again=begins_again, steps_made=made))
+
     plan = planning.recovery_plan(rules.view, newest, case, active, slots)
     is_new_job = state is not None and state.step > 0 and is_inherited(rules.view, newest, max(made, state.step))
     plan = replace(plan, steps_made=made, set_aside=_unless_kept(newest_state, state), is_new_job=is_new_job)
@@ -608,8 +730,8 @@ def _end_without_state(rules: RecoveryRules, newest: Plan, case: Case, made: int
     reason = restart_budget.refusal(rules, newest, case)
     if not reason:
         return None
-    if (waits := rules.wait_for_other_groups()) is not None:
-        return waits
+    if (wait := rules.wait_for_other_groups()) is not None:
+        return wait
     code = fallback.code_for(case.cause, ExitCode.TRAINING_FAILED)
     plan = planning.stop_plan(newest, rules.observed.generation_ms, reason, code, case)
     return Commit(plan=_keeping(rules, newest, plan, case.state, made), settle="window")
@@ -632,48 +754,63 @@ def _end_instead(
         is_by_policy = shrinks and not has_failed
     is_inherited_state = is_inherited(rules.view, newest, made)
     is_new_job = is_inherited_state and not is_by_policy
-    code = fallback.ending_code(cause if has_failed else None, case.streak, exact=exact, is_new_job=is_new_job)
-    is_held = case.state is not None and case.state.step > 0 and not rules.donors and not is_inherited_state
+    resume_failure = cause if has_failed else None
+    code = fallback.ending_code(resume_failure, case.streak, exact=exact, is_new_job=is_new_job)
+
+    has_only_copy = case.state is not None and case.state.step > 0 and not rules.donors and not is_inherited_state
     # A program that has started again has shown whether it loads what it saves.
-    has_own = rules.view.get(OwnCheckpoint, "loaded" if has_failed and not is_by_policy else "saved") is not None
-    if code is None and is_held and not has_own:
-        code = fallback.code_with_state(cause if has_failed else None)
+    if has_failed and not is_by_policy:
+        user_checkpoint = rules.view.get(OwnCheckpoint, "loaded")
+    else:
+        user_checkpoint = rules.view.get(OwnCheckpoint, "saved")
+    if code is None and has_only_copy and user_checkpoint is None:
+        code = fallback.code_with_state(resume_failure)
         reason += "; the run ends rather than train again from step 0"
     if code is None:
         return None
+
     if code == ExitCode.TRAINING_FAILED:
         reason += f"; the run is ended after step {made}, because workers.resume is exact"
     is_refused = code == ExitCode.BAD_CONFIGURATION and is_new_job  # it has no state but those files
-    reason = _refusal(rules, reason) if is_refused else reason
+    if is_refused:
+        reason = _refusal(rules, reason)
     plan = planning.stop_plan(newest, rules.observed.generation_ms, reason, code, case)
-    return Commit(plan=plan if is_refused else _keeping(rules, newest, plan, case.state, made), settle="window")
+    if not is_refused:
+        plan = _keeping(rules, newest, plan, case.state, made)
+    return Commit(plan=plan, settle="window")
 
 
 def no_standby(newest: Plan, rules: RecoveryRules, case: Case, empty: Sequence[Vacancy], made: int) -> Decision:
     """Wait for a standby, or end the run. The newest state is then written to files."""
-    what = "; ".join(v.reason for v in empty)
+    details = "; ".join(v.reason for v in empty)
     cause = case.cause
     code = fallback.code_for(cause, ExitCode.TRAINING_FAILED)
     settle: Settle = "window"
     if any(v.dismissed for v in empty):
-        reason = f"{what}, and no standby is there to take over"
+        reason = f"{details}, and no standby is there to take over"
         settle = "brief"
     elif rules.policy.on_no_standby == "fail":
-        reason = f"{what}; no standby is there and recovery.on_no_standby is fail"
+        reason = f"{details}; no standby is there and recovery.on_no_standby is fail"
     elif rules.observed.wait_over:
-        reason = f"{what}; no standby came within join_timeout"
+        reason = f"{details}; no standby came within join_timeout"
         code = ExitCode.INFRASTRUCTURE_LOST
         settle = "now"
     else:
         state = case.state
         had_no_state = state is None or not (state.step or state.lost or state.silence)
-        if case.final and had_no_state and (end := _end_without_state(rules, newest, case, made)) is not None:
-            return end  # a standby would not help
+        if case.final and had_no_state:
+            stop = _end_without_state(rules, newest, case, made)
+            if stop is not None:
+                return stop  # a standby would not help
         advice = vacancies.readmit_advice(rules.view)
-        reason = f"{what}; {STANDBY_WAIT}{advice}"
+        reason = f"{details}; {STANDBY_WAIT}{advice}"
         return Wait(reason=reason, for_standby=True, needs_operator=bool(advice), freeze=case.final)
+
     if cause is not None and cause.exception is not None and code != ExitCode.TRAINING_FAILED:
         reason += f"; first cause: {cause.headline()}"  # torch prints no summary of it
     plan = planning.stop_plan(newest, rules.observed.generation_ms, reason, code, case)
-    waits = rules.wait_for_holdings(rules.observed.silent) if made else None
-    return waits or Commit(plan=_keeping(rules, newest, plan, case.state, made, is_asked=made > 0), settle=settle)
+    if made:
+        wait = rules.wait_for_holdings(rules.observed.silent)
+        if wait is not None:
+            return wait
+    return Commit(plan=_keeping(rules, newest, plan, case.state, made, is_asked=made > 0), settle=settle)

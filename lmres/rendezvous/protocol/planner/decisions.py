@@ -9,7 +9,15 @@ from lmres.rendezvous.protocol import pausing, records
 from lmres.rendezvous.protocol.plan import ActiveNode, Outage, Plan, some_names
 from lmres.rendezvous.protocol.planner import blame, preemption
 from lmres.rendezvous.protocol.planner.planning import Settle
-from lmres.rendezvous.protocol.planner.resume import Checkpointing, Known, Resume, newest_trusted, resume, unreported
+from lmres.rendezvous.protocol.planner.resume import (
+    TRUST_NOTHING,
+    Checkpointing,
+    Known,
+    Resume,
+    newest_trusted,
+    resume,
+    unreported,
+)
 from lmres.rendezvous.protocol.records import Finished, RunConfig
 from lmres.rendezvous.protocol.view import View
 
@@ -147,10 +155,9 @@ class Facts:
 
     def wait_for_holdings(self, silent: frozenset[str] = frozenset()) -> Wait | None:
         """Return a ``Wait`` if a node, except those in ``silent``, has not yet reported what state it holds."""
-        if self.checkpointing.enabled:
-            names = unreported(self.view, self.observed.holdings_overdue | silent)
-        else:
-            names = ()
+        if not self.checkpointing.enabled:
+            return None
+        names = unreported(self.view, self.observed.holdings_overdue | silent)
         if not names:
             return None
         reason = f"waiting for reports on saved state from {some_names(names)}"
@@ -171,10 +178,13 @@ class Facts:
 
     def wait_for_pause(self, newest: Plan, why: str) -> Wait | None:
         """Return a ``Wait`` if some workers have not yet stopped at the common step."""
-        moving = () if self.is_pause_overdue else pausing.moving(self.view, newest)
-        if not moving:
+        if self.is_pause_overdue:
             return None
-        reason = f"{why}; first all workers stop at the same step; waiting for those of {some_names(moving)}"
+        unpaused = pausing.moving(self.view, newest)
+        if not unpaused:
+            return None
+        names = some_names(unpaused)
+        reason = f"{why}; first all workers stop at the same step; waiting for those of {names}"
         return Wait(reason=reason, pause=True)
 
     def resume(self, newest: Plan | None, active: tuple[ActiveNode, ...], *, by_itself: bool = False) -> Resume | None:
@@ -184,17 +194,22 @@ class Facts:
         """
         if not self.checkpointing.enabled:
             return None
-        trusted = newest_trusted(self.view, newest) if newest is not None else None
-        trusted = (0, 0) if by_itself else trusted
+        trusted = None
+        if by_itself:
+            trusted = TRUST_NOTHING
+        elif newest is not None:
+            trusted = newest_trusted(self.view, newest)
         reshards = self.reshards(newest)
         return resume(self.view, self.config, newest, active, self.known, trusted=trusted, reshards=reshards)
 
     def reshards(self, newest: Plan | None) -> bool:
         """Return whether the workers may get a state of another number of ranks. Only they can tell whether it fits."""
-        kept = self.checkpointing
+        checkpointing = self.checkpointing
         was_refused = newest is not None and newest.reshard_refused
-        return kept.enabled and not (kept.exact or was_refused) and self.view.group is None
+        return checkpointing.enabled and not (checkpointing.exact or was_refused) and self.view.group is None
 
     def made(self, newest: Plan, first: blame.FaultWitness | None) -> int:
         """Return the number of steps that the run has completed."""
-        return max(self.observed.step, newest.recovery_step, (first.cause.step or 0) if first is not None else 0)
+        step = max(self.observed.step, newest.recovery_step)
+        failed_step = first.cause.step if first is not None else None
+        return max(step, failed_step or 0)

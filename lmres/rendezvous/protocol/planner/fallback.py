@@ -83,28 +83,36 @@ def next_fallback(
     ``streak`` includes this failure. ``state``: step and origin of the newest restorable state. ``limit``: the number
     of equal failures after which the run ends. ``exact``: the policy allows no restore without seeking.
     """
-    before = newest.fallback
-    has_stepped = max(state[0], (cause.step or 0) if cause is not None else 0) > newest.recovery_step
-    failures = 0 if has_stepped else before.failures
-    same = Fallback(failures=failures, direct=before.direct and not has_stepped, own_failure=before.own_failure)
-    if cause is None or ((cause.after_loop or (cause.in_set_up and newest.recovery_step)) and not _is_ours(cause)):
-        return FallbackChoice(fallback=same, streak=streak)  # another resume would not help
+    previous = newest.fallback
+    reached_step, _ = state
+    if cause is not None:
+        reached_step = max(reached_step, cause.step or 0)
+    has_stepped = reached_step > newest.recovery_step
+    failures = 0 if has_stepped else previous.failures
+    fallback = Fallback(failures=failures, direct=previous.direct and not has_stepped, own_failure=previous.own_failure)
+    if cause is None:
+        return FallbackChoice(fallback=fallback, streak=streak)
+
+    is_outside_loop = cause.after_loop or (cause.in_set_up and newest.recovery_step)
+    if is_outside_loop and not _is_ours(cause):
+        return FallbackChoice(fallback=fallback, streak=streak)  # another resume would not help
     if is_unproved(cause):  # it may have repeated some steps well
-        return _one_down(newest, cause, Streak(), before.failures + 1, exact=True)
+        return _one_down(newest, cause, Streak(), previous.failures + 1, exact=True)
     if _has_raised(cause, DAMAGED) and state < (newest.recovery_step, newest.recovery_origin):
         return uncounted(newest)  # the agent has banned that state, and the older one gets all attempts
     if is_refusal(cause) and newest.recovery_step:
         shape = topology_words(str(newest.recovery_topology))
         return uncounted(newest, f"the state of step {newest.recovery_step} fits only {shape}: {in_full(cause)}")
+
     follows_restores = streak.after_restore and streak.is_late and not is_from_outside(cause)
     is_repeated = follows_restores and streak.count >= max(2, limit - 1)
     if is_repeated or _has_raised(cause, NOT_EXACT) or (_has_raised(cause, MISMATCH) and newest.recovery_step):
         failures = MAX_FAILURES - 1  # another attempt would end in the same way
     elif failures >= MAX_FAILURES or not resume_failed(newest, cause, streak, limit=limit):
         if streak.count and not is_from_outside(cause):  # the program has failed
-            own = same.own_failure if streak.after_restore else streak.signature
-            same = replace(same, own_failure=own, hands_off=streak.count == limit - 1)
-        return FallbackChoice(fallback=same, streak=streak)
+            program_failure = fallback.own_failure if streak.after_restore else streak.signature
+            fallback = replace(fallback, own_failure=program_failure, hands_off=streak.count == limit - 1)
+        return FallbackChoice(fallback=fallback, streak=streak)
     return _one_down(newest, cause, streak, failures + 1, exact=exact)
 
 
@@ -123,27 +131,36 @@ def in_full(cause: Cause) -> str:
 
 def _one_down(newest: Plan, cause: Cause, streak: Streak, failures: int, *, exact: bool) -> FallbackChoice:
     """Return the fallback after a failed resume, which is number ``failures`` in a row."""
-    own = newest.fallback.own_failure
-    was_back = came_back(cause, streak)
+    program_failure = newest.fallback.own_failure
+    had_resumed = came_back(cause, streak)
     # Failed resumes do not interrupt the count of the program's own failure, or the two would take turns for ever.
-    own_streak = newest.streak if own and newest.streak.signature == own else None
+    program_streak = None
+    if program_failure and newest.streak.signature == program_failure:
+        program_streak = newest.streak
+
     if failures < MAX_FAILURES:
         is_last = failures >= DIRECT_AFTER
         fallback = Fallback(
-            failures=failures, direct=is_last and not exact, hands_off=is_last and exact and was_back, own_failure=own
+            failures=failures,
+            direct=is_last and not exact,
+            hands_off=is_last and exact and had_resumed,
+            own_failure=program_failure,
         )
-        return FallbackChoice(fallback=fallback, streak=own_streak or streak, is_counted=False)
-    if was_back:  # if it comes once more without a restore and without our parts, the run ends
+        return FallbackChoice(fallback=fallback, streak=program_streak or streak, is_counted=False)
+    if had_resumed:  # if it comes once more without a restore and without our parts, the run ends
         reason = f"the same failure follows each restore: {cause.headline()}"
-        fallback = Fallback(reason=reason, failures=failures, hands_off=True, own_failure=streak.signature or own)
+        fallback = Fallback(
+            reason=reason, failures=failures, hands_off=True, own_failure=streak.signature or program_failure
+        )
         return FallbackChoice(fallback=fallback, streak=streak, is_counted=False)
+
     reason = in_full(cause)
     if not _has_raised(cause, MISMATCH):
         reason = f"returning to step {newest.recovery_step} failed: {reason}"
     elif "does not fit" not in reason:
         reason = f"the state of step {newest.recovery_step} does not fit the program: {reason}"
-    fallback = Fallback(reason=reason, failures=failures, own_failure=own)
-    return FallbackChoice(fallback=fallback, streak=own_streak or Streak(), is_counted=False)
+    fallback = Fallback(reason=reason, failures=failures, own_failure=program_failure)
+    return FallbackChoice(fallback=fallback, streak=program_streak or Streak(), is_counted=False)
 
 
 def resume_failed(newest: Plan, cause: Cause, streak: Streak, *, limit: int) -> bool:
@@ -153,6 +170,7 @@ def resume_failed(newest: Plan, cause: Cause, streak: Streak, *, limit: int) -> 
         return False
     if _has_raised(cause, RESUME_ERROR):
         return True
+
     if cause.step is None:
         is_early = cause.on_way_back
     else:
@@ -179,13 +197,15 @@ def ending_code(cause: Cause | None, streak: Streak, *, exact: bool, is_new_job:
     """
     if _has_raised(cause, NOT_EXACT):
         return ExitCode.TRAINING_FAILED
-    if not exact and not is_new_job:
-        return None
-    if cause is not None and (not _is_ours(cause) if is_new_job else came_back(cause, streak)):
-        return code_for(cause, ExitCode.NO_PROGRESS)
     if is_new_job:
+        if cause is not None and not _is_ours(cause):
+            return code_for(cause, ExitCode.NO_PROGRESS)
         return ExitCode.BAD_CONFIGURATION
-    return ExitCode.TRAINING_FAILED
+    if exact:
+        if cause is not None and came_back(cause, streak):
+            return code_for(cause, ExitCode.NO_PROGRESS)
+        return ExitCode.TRAINING_FAILED
+    return None
 
 
 def code_with_state(cause: Cause | None) -> ExitCode:
@@ -202,15 +222,15 @@ def code_for(cause: Cause | None, of_program: ExitCode) -> ExitCode:
     or a port is taken."""
     if of_program == ExitCode.NO_PROGRESS and device_source(cause) == "hardware":
         return ExitCode.INFRASTRUCTURE_LOST
-    if cause is not None and cause.exception is not None and is_address_in_use(cause.exception.message):
-        return ExitCode.BAD_CONFIGURATION
-    if cause is not None and cause.exception is not None:
-        name = cause.exception.type_name
-    else:
-        name = ""
-    if not name.startswith("lmres.") or name == _OF_PROGRAM:
+    if cause is None or cause.exception is None:
         return of_program
-    if name == _CONFIGURATION:
+    if is_address_in_use(cause.exception.message):
+        return ExitCode.BAD_CONFIGURATION
+
+    type_name = cause.exception.type_name
+    if not type_name.startswith("lmres.") or type_name == _OF_PROGRAM:
+        return of_program
+    if type_name == _CONFIGURATION:
         return ExitCode.BAD_CONFIGURATION
     return ExitCode.INFRASTRUCTURE_LOST
 
@@ -242,18 +262,25 @@ def same_fallback(newest: Plan) -> FallbackChoice:
 
 def next_crawls(newest: Plan, cause: Cause | None) -> int:
     """Return ``Plan.crawls`` after this failure. One at the same step is counted by its streak."""
-    before = newest.cause.step if newest.cause is not None else None
-    if cause is None or cause.step is None or before is None or is_from_outside(cause):
+    if newest.cause is None or newest.cause.step is None:
         return 0
-    gain = cause.step - before
-    if gain > FEW_STEPS:
+    if cause is None or cause.step is None or is_from_outside(cause):
         return 0
-    return (newest.crawls or 0) + (gain > 0)
+    steps_gained = cause.step - newest.cause.step
+    if steps_gained > FEW_STEPS:
+        return 0
+
+    count = newest.crawls or 0
+    if steps_gained > 0:
+        count += 1
+    return count
 
 
 def has_no_progress(cause: Cause, streak: Streak, *, limit: int) -> bool:
     """Return whether this failure came too often without a new step. ``limit``: for those of the program itself."""
-    return streak.count >= (limit * OUTSIDE_FACTOR if is_from_outside(cause) else limit)
+    if is_from_outside(cause):
+        limit *= OUTSIDE_FACTOR
+    return streak.count >= limit
 
 
 def _has_raised(cause: Cause | None, type_name: str) -> bool:
@@ -267,5 +294,5 @@ def _is_ours(cause: Cause) -> bool:
 def is_from_outside(cause: Cause) -> bool:
     """Return whether neither the program nor our parts in it caused the failure."""
     traits = traits_of(cause.failure_class)
-    is_of_host = device_source(cause) == "hardware" or traits.fault_of in ("node", "outside")
-    return not traits.builds_up and (is_of_host or cause.exit_status in _SIGNALS_FROM_OUTSIDE)
+    is_host_fault = device_source(cause) == "hardware" or traits.fault_of in ("node", "outside")
+    return not traits.builds_up and (is_host_fault or cause.exit_status in _SIGNALS_FROM_OUTSIDE)

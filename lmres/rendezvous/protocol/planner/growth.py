@@ -32,10 +32,10 @@ def lacking(view: View, newest: Plan) -> int:
     config = view.config
     if config is None or newest.group is not None:
         return 0
-    wanted = config.min_nodes
+    target_size = config.min_nodes
     if config.elastic is not None:
-        wanted = elastic.group_size(config, len(newest.active) + len(candidates(view)))
-    return max(0, wanted - len(newest.active))
+        target_size = elastic.group_size(config, len(newest.active) + len(candidates(view)))
+    return max(0, target_size - len(newest.active))
 
 
 def obstacle(view: View, newest: Plan, policy: Recovery, kept: Checkpointing) -> str:
@@ -46,9 +46,12 @@ def obstacle(view: View, newest: Plan, policy: Recovery, kept: Checkpointing) ->
         return "the state can not be resharded"
     if newest.fallback.failures >= DIRECT_AFTER:
         return "the resume has failed, so a restart might lose the state"
-    exposed = (r for r in view.by_node(Unprotected, newest.generation).values() if r.reason)
-    reasons = (f"the state is not protected: {record.reason}" for record in exposed)
-    return restarts.obstacle_to_pause(view, newest, kept) or next(reasons, "")
+    if pause_problem := restarts.obstacle_to_pause(view, newest, kept):
+        return pause_problem
+    for record in view.by_node(Unprotected, newest.generation).values():
+        if record.reason:
+            return f"the state is not protected: {record.reason}"
+    return ""
 
 
 def declined(view: View, newest: Plan) -> int:
@@ -64,22 +67,29 @@ def requested(view: View, newest: Plan) -> Growth | None:
     number = declined(view, newest) + 1
     if not view.revision_of(Growth, newest.generation, number):
         return None
-    return view.get(Growth, newest.generation, number) or Growth(generation=newest.generation, number=number, nodes=())
+    request = view.get(Growth, newest.generation, number)
+    if request is None:
+        return Growth(generation=newest.generation, number=number, nodes=())
+    return request
 
 
 def due(
     view: View, newest: Plan, policy: Recovery, waited_ms: Mapping[str, int], silent: Collection[str]
 ) -> Growth | None:
     """Return the attempt that begins now, or None. ``waited_ms``: how long each standby has been healthy."""
-    after_ms = round(policy.grow_after_s * 1000)
+    base_delay_ms = round(policy.grow_after_s * 1000)
     attempts = view.derived("growth attempts", lambda: _attempts(view, newest, policy))
-    left_ms = {m.node_id: (after_ms << attempts[m.node_id]) - waited_ms.get(m.node_id, 0) for m in candidates(view)}
-    later = {node_id for node_id, ms in left_ms.items() if ms > after_ms or node_id in silent}
-    if all(ms > 0 or node_id in later for node_id, ms in left_ms.items()):
+    remaining_ms = {}
+    for standby in candidates(view):
+        backoff_ms = base_delay_ms << attempts[standby.node_id]
+        remaining_ms[standby.node_id] = backoff_ms - waited_ms.get(standby.node_id, 0)
+    deferred = {node_id for node_id, ms in remaining_ms.items() if ms > base_delay_ms or node_id in silent}
+    if all(ms > 0 or node_id in deferred for node_id, ms in remaining_ms.items()):
         return None
+
     slots = range(len(newest.active), len(newest.active) + lacking(view, newest))
     vacancies = [Vacancy(node=empty_slot(slot), reason="", hard=True) for slot in slots]
-    chosen = assign(view, newest, vacancies, silent, later.union(view.reserve_ids())).chosen
+    chosen = assign(view, newest, vacancies, silent, deferred.union(view.reserve_ids())).chosen
     nodes = tuple(active_node(slot, member) for slot, member in sorted(chosen.items()))
     return Growth(generation=newest.generation, number=declined(view, newest) + 1, nodes=nodes)
 
@@ -87,12 +97,15 @@ def due(
 def _attempts(view: View, newest: Plan, policy: Recovery) -> Counter[str]:
     """Return for each node the attempts that have failed since it last kept a new slot for ``strikes_window_s``."""
     attempts = Counter[str]()
-    since_ms = dict[str, int]()
+    joined_at_ms = dict[str, int]()
     for plan in view.plans_after(0):
-        for node_id in since_ms.keys() - {n.node_id for n in plan.active}:
-            has_lasted = plan.run_ms - since_ms.pop(node_id) >= policy.strikes_window_s * 1000
-            attempts[node_id] = 0 if has_lasted else attempts[node_id] + 1
-        since_ms |= dict.fromkeys(plan.newcomers, plan.run_ms)
+        for node_id in joined_at_ms.keys() - {n.node_id for n in plan.active}:
+            active_ms = plan.run_ms - joined_at_ms.pop(node_id)
+            if active_ms >= policy.strikes_window_s * 1000:
+                attempts[node_id] = 0
+            else:
+                attempts[node_id] += 1
+        joined_at_ms |= dict.fromkeys(plan.newcomers, plan.run_ms)
     attempts.update(n.node_id for _, request in view.under(Growth, newest.generation) for n in request.nodes)
     return attempts
 
@@ -100,22 +113,32 @@ def _attempts(view: View, newest: Plan, policy: Recovery) -> Counter[str]:
 def grow(facts: Facts, newest: Plan, attempt: Growth) -> Decision:
     """Start the larger group at the step at which all workers are paused, or decline."""
     view = facts.view
-    unheard = facts.observed.silent | facts.observed.holdings_overdue
-    fit = {(m.node_id, m.incarnation): m for m in candidates(view) if m.node_id not in unheard}
-    new = [m for n in attempt.nodes if (m := fit.pop((n.node_id, n.incarnation), None))][: lacking(view, newest)]
-    active = (*newest.active, *(active_node(slot, m) for slot, m in enumerate(new, start=len(newest.active))))
-    newcomers = tuple(m.node_id for m in new)
-    why = f"the group grows from {len(newest.active)} to {len(active)} nodes, with {some_names(newcomers)}"
-    problem = obstacle(view, newest, facts.policy, facts.checkpointing)
-    if not newcomers:
-        problem = f"{some_names([n.node_id for n in attempt.nodes]) or 'the standby'} can not take a slot any more"
-    found = problem or restarts.paused_state(facts, newest, active, why)
-    if isinstance(found, str):
-        return restarts.decline(facts, newest, attempt, found)
-    if isinstance(found, Wait):
-        return found
-    plan = replace(restarts.calm_plan(facts, newest, active, found, why), newcomers=newcomers)
-    return restarts.commit(attempt, plan, found)
+    unresponsive = facts.observed.silent | facts.observed.holdings_overdue
+    available = {(m.node_id, m.incarnation): m for m in candidates(view) if m.node_id not in unresponsive}
+    joining = []
+    for node in attempt.nodes:
+        member = available.pop((node.node_id, node.incarnation), None)
+        if member is not None:
+            joining.append(member)
+    joining = joining[: lacking(view, newest)]
+
+    if not joining:
+        names = some_names([n.node_id for n in attempt.nodes]) or "the standby"
+        return restarts.decline(facts, newest, attempt, f"{names} can not take a slot any more")
+    if problem := obstacle(view, newest, facts.policy, facts.checkpointing):
+        return restarts.decline(facts, newest, attempt, problem)
+
+    new_nodes = (active_node(slot, m) for slot, m in enumerate(joining, start=len(newest.active)))
+    active = (*newest.active, *new_nodes)
+    newcomers = tuple(m.node_id for m in joining)
+    reason = f"the group grows from {len(newest.active)} to {len(active)} nodes, with {some_names(newcomers)}"
+    pause_result = restarts.paused_state(facts, newest, active, reason)
+    if isinstance(pause_result, str):
+        return restarts.decline(facts, newest, attempt, pause_result)
+    if isinstance(pause_result, Wait):
+        return pause_result
+    plan = replace(restarts.calm_plan(facts, newest, active, pause_result, reason), newcomers=newcomers)
+    return restarts.commit(attempt, plan, pause_result)
 
 
 def undone(facts: Facts, newest: Plan, case: Case) -> tuple[Vacancy, ...]:
@@ -123,21 +146,23 @@ def undone(facts: Facts, newest: Plan, case: Case) -> tuple[Vacancy, ...]:
 
     A lost node says nothing about that size, so the usual rules apply to it.
     """
-    first = case.first
+    first_fault = case.first
     state = case.state
     policy = facts.policy
-    if first is None or first.slot is not None or state is None or newest.is_new_job:
+    if first_fault is None or first_fault.slot is not None or state is None or newest.is_new_job:
         return ()
-    old = group_shape(state.topology)
-    is_same = state.topology == newest.recovery_topology
-    if old is None or not is_same or not (policy.grow and policy.on_no_standby == "shrink"):
+    shape = group_shape(state.topology)
+    is_same_topology = state.topology == newest.recovery_topology
+    if shape is None or not is_same_topology or not (policy.grow and policy.on_no_standby == "shrink"):
         return ()
-    if old.local_world_size != facts.config.local_world_size:  # of an earlier job: fewer nodes would not be its group
+    if shape.local_world_size != facts.config.local_world_size:  # of an earlier job: fewer nodes would not be its group
         return ()
+
     vacant = {v.node.slot: v for v in case.vacancies}
-    able = [n for n in newest.active if n.slot not in vacant or not vacant[n.slot].hard]
-    if old.nodes > len(able) or old.nodes >= len(newest.active):
+    usable = [n for n in newest.active if n.slot not in vacant or not vacant[n.slot].hard]
+    if shape.nodes > len(usable) or shape.nodes >= len(newest.active):
         return ()
-    staying = {n.slot for n in sorted(able, key=lambda n: n.slot in vacant)[: old.nodes]}
-    going = (n for n in newest.active if n.slot not in staying)
-    return tuple(vacant.get(n.slot) or Vacancy(n, reason="") for n in going)
+    healthy_first = sorted(usable, key=lambda n: n.slot in vacant)
+    staying = {n.slot for n in healthy_first[: shape.nodes]}
+    leaving = (n for n in newest.active if n.slot not in staying)
+    return tuple(vacant.get(n.slot) or Vacancy(n, reason="") for n in leaving)

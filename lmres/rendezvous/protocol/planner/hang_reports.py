@@ -32,16 +32,20 @@ def alarmed(view: View, newest: Plan) -> int | None:
 
 def reported_workers(view: View, newest: Plan) -> dict[str, HangReport]:
     """Return the reports since the first alarm or failure, by node id. The ranks have moved since older ones."""
-    since = wanted_since(view, newest)
+    min_revision = wanted_since(view, newest)
     reports = _of_active(view, newest)
-    return {n: s for n, s in reports.items() if view.revision_of(HangReport, newest.generation, n) >= since}
+    return {
+        node_id: report
+        for node_id, report in reports.items()
+        if view.revision_of(HangReport, newest.generation, node_id) >= min_revision
+    }
 
 
 def uninspected(view: View, newest: Plan) -> tuple[str, ...]:
     """Return the active nodes that are alive, still train, and have not reported yet."""
-    excused = {*reported_workers(view, newest), *view.by_node(Done, newest.generation)}
+    accounted_for = {*reported_workers(view, newest), *view.by_node(Done, newest.generation)}
     live = (n.node_id for n in newest.active if view.is_live(n.node_id, n.incarnation))
-    return tuple(node_id for node_id in live if node_id not in excused)
+    return tuple(node_id for node_id in live if node_id not in accounted_for)
 
 
 def localized(view: View, newest: Plan) -> Localized:
@@ -69,31 +73,41 @@ def is_held_up(view: View, newest: Plan) -> bool:
     """Return whether a rank that has not failed, and does not communicate, explains the broken connections of others:
     it has ended, it has closed its connections, or it is stuck where they wait for it."""
     failures = [e.cause for e in view.failures(newest.generation)]
-    failed = {cause.rank for cause in failures}
+    failed_ranks = {cause.rank for cause in failures}
     reports = reported_workers(view, newest)
-    others = [w for report in reports.values() for w in report.workers if w.rank not in failed]
-    unheard = {rank for ranks in _unheard(view, newest, reports).values() for rank in ranks} - failed
-    apart = [w for w in others if w.phase not in _MAY_COMMUNICATE and not w.device]
+    survivors = [w for report in reports.values() for w in report.workers if w.rank not in failed_ranks]
+    unreported_ranks = {rank for ranks in _unheard(view, newest, reports).values() for rank in ranks} - failed_ranks
+    not_communicating = [w for w in survivors if w.phase not in _MAY_COMMUNICATE and not w.device]
+
     were_closed = all(cause.exception and was_closed_by_peer(cause.exception.message) for cause in failures)
-    may_have_closed = apart or unheard or any(w.blind for w in others)
-    if any(w.phase == "end" or w.state == "Z" for w in others) or (were_closed and may_have_closed):
+    may_have_closed = not_communicating or unreported_ranks or any(w.blind for w in survivors)
+    if any(w.phase == "end" or w.state == "Z" for w in survivors) or (were_closed and may_have_closed):
         return True
-    quiet = {w.rank for w in apart if w.quiet_ms >= LEAST_STALL_MS}
-    return bool(quiet) and any(each.rank in quiet for each in localized(view, newest).suspects)
+
+    stalled_ranks = {w.rank for w in not_communicating if w.quiet_ms >= LEAST_STALL_MS}
+    if not stalled_ranks:
+        return False
+    return any(suspect.rank in stalled_ranks for suspect in localized(view, newest).suspects)
 
 
 def _unheard(view: View, newest: Plan, reports: dict[str, HangReport]) -> dict[str, tuple[int, ...]]:
     """Return the ranks of the nodes that still train and have not reported."""
     config = view.config
     done = view.by_node(Done, newest.generation)
-    size = config.local_world_size if config is not None else 1
+    local_world_size = config.local_world_size if config is not None else 1
+
     # The program of a replica may count the ranks of all replicas, or only its own.
-    heard = ((n.slot, w) for n in newest.active if n.node_id in reports for w in reports[n.node_id].workers)
-    first = next(
-        (w.rank - w.local_rank - slot * size for slot, w in heard if newest.first_slot), newest.first_slot * size
-    )
+    first_rank = newest.first_slot * local_world_size
+    if newest.first_slot:
+        for node in newest.active:
+            report = reports.get(node.node_id)
+            if report is not None and report.workers:
+                worker = report.workers[0]
+                first_rank = worker.rank - worker.local_rank - node.slot * local_world_size
+                break
+
     return {
-        n.node_id: tuple(range(first + n.slot * size, first + (n.slot + 1) * size))
+        n.node_id: tuple(range(first_rank + n.slot * local_world_size, first_rank + (n.slot + 1) * local_world_size))
         for n in newest.active
         if n.node_id not in reports and n.node_id not in done
     }
@@ -101,34 +115,41 @@ def _unheard(view: View, newest: Plan, reports: dict[str, HangReport]) -> dict[s
 
 def witness(view: View, newest: Plan, found: Localized) -> FaultWitness:
     """Return the verdict in the form of a witness."""
-    seen = {w.rank: w for report in reported_workers(view, newest).values() for w in report.workers}
+    workers = {w.rank: w for report in reported_workers(view, newest).values() for w in report.workers}
     is_attributed = found.verdict == "attributed"
     nodes = {s.node_id for s in found.suspects}
-    if is_attributed and len(found.suspects) == 1:
-        alone = found.suspects[0]
-    else:
-        alone = None
-    worker = seen.get(alone.rank) if alone is not None else None
-    node_id = nodes.pop() if is_attributed and len(nodes) == 1 else ""
+    node_id = ""
+    if is_attributed and len(nodes) == 1:
+        node_id = nodes.pop()
     member = view.member(node_id)
-    suspects = [seen[s.rank] for s in found.suspects if s.rank in seen]
-    step = max((w.step for w in seen.values()), default=None)
+
+    rank = None
+    local_rank = None
+    pid = None
+    if is_attributed and len(found.suspects) == 1:
+        rank = found.suspects[0].rank
+        if rank in workers:
+            local_rank = workers[rank].local_rank
+            pid = workers[rank].pid
+
+    suspects = [workers[s.rank] for s in found.suspects if s.rank in workers]
+    step = max((w.step for w in workers.values()), default=None)
     is_stopped = any(w.state in ("T", "t") for w in suspects)
-    lowest = min((w.step for w in suspects), default=step)
+    lowest_step = min((w.step for w in suspects), default=step)
     cause = Cause(
         failure_class=found.failure_class,
         node_id=node_id,
         incarnation=next((n.incarnation for n in newest.active if n.node_id == node_id), ""),
         host=member.host if member is not None else "",
         detail=found.detail,
-        rank=alone.rank if alone is not None else None,
-        local_rank=worker.local_rank if worker is not None else None,
-        pid=worker.pid if worker is not None else None,
+        rank=rank,
+        local_rank=local_rank,
+        pid=pid,
         step=step,
-        least_step=min((w.step for w in seen.values() if w.device and not w.blind), default=None),
-        detect_ms=max((w.quiet_ms for w in seen.values()), default=None),
+        least_step=min((w.step for w in workers.values() if w.device and not w.blind), default=None),
+        detect_ms=max((w.quiet_ms for w in workers.values()), default=None),
         suspects=found.suspects,
-        on_way_back=not is_stopped and lowest is not None and lowest <= newest.recovery_step,
+        on_way_back=not is_stopped and lowest_step is not None and lowest_step <= newest.recovery_step,
     )
     revision = alarmed(view, newest) or view.revision
     return FaultWitness("primary", revision, cause, attributed=is_attributed, is_network=found.is_network)
@@ -147,5 +168,7 @@ def _of_active(view: View, newest: Plan) -> dict[str, HangReport]:
 
 def wanted_since(view: View, newest: Plan) -> int:
     """Return the revision of the first active alarm, else of the first failure, else 0."""
-    failures = (stored.created for stored, e in view.under(Evidence, newest.generation) if e.reaction == "recover")
-    return alarmed(view, newest) or min(failures, default=0)
+    if alarm_revision := alarmed(view, newest):
+        return alarm_revision
+    revisions = (stored.created for stored, e in view.under(Evidence, newest.generation) if e.reaction == "recover")
+    return min(revisions, default=0)

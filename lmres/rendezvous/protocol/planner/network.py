@@ -23,46 +23,57 @@ CHECK_MS = 420_000
 
 def is_at_fault(view: View, newest: Plan, first: blame.FaultWitness | None, streak: Streak) -> bool:
     """Return whether the network explains this cause. A rank that has ended or is stuck breaks connections too."""
-    if first is None or first.is_network:
-        return first is not None
-    is_of_server = is_outside(first.cause)
-    if is_of_server and first.weight == "primary":
+    if first is None:
+        return False
+    if first.is_network:
+        return True
+    is_service_error = is_outside(first.cause)
+    if is_service_error and first.weight == "primary":
         return True
     if newest.fallback.hands_off and streak.count > 1:
         return False  # the workers are not watched now, but the same failure was the program's when they were
+
     error = first.cause.exception
-    if error is not None and error.type_name in OWN_CONNECTION_TYPES and not is_of_server:
+    if error is not None and error.type_name in OWN_CONNECTION_TYPES and not is_service_error:
         return False
-    is_broken = first.weight == "secondary" and first.cause.failure_class == "unknown"
-    return is_broken and not view.by_node(Done, newest.generation) and not hang_reports.is_held_up(view, newest)
+    is_broken_connection = first.weight == "secondary" and first.cause.failure_class == "unknown"
+    return (
+        is_broken_connection and not view.by_node(Done, newest.generation) and not hang_reports.is_held_up(view, newest)
+    )
 
 
 def is_outside(cause: Cause | None) -> bool:
-    error = cause.exception if cause is not None else None
-    return error is not None and is_outage(error.type_name, error.message, error.last_lines)
+    if cause is None or cause.exception is None:
+        return False
+    error = cause.exception
+    return is_outage(error.type_name, error.message, error.last_lines)
 
 
 def next_outage(
     newest: Plan, restored: int, cause: Cause | None, generation_ms: int, *, is_network: bool
 ) -> Outage | None:
     """Return the network's failures since the last progress. ``restored``: the step of the next generation."""
-    step = (cause.step or 0) if cause is not None else 0
     if restored:
         has_progress = restored > newest.recovery_step + blame.FEW_STEPS
-    else:  # the program may have checkpoints of its own
-        has_progress = generation_ms > blame.SOON_MS and step not in (0, newest.cause and newest.cause.step)
-    before = None if has_progress else newest.outage
+    elif cause is not None and cause.step:  # the program may have checkpoints of its own
+        is_new_step = newest.cause is None or cause.step != newest.cause.step
+        has_progress = generation_ms > blame.SOON_MS and is_new_step
+    else:
+        has_progress = False
+
+    previous = None if has_progress else newest.outage
     if not is_network:
-        return before
-    if before is None:
+        return previous
+    if previous is None:
         return Outage(failures=1, is_outside=is_outside(cause))
-    lasted_ms = before.lasted_ms + newest.pause_ms + generation_ms
-    return Outage(failures=before.failures + 1, lasted_ms=lasted_ms, is_outside=is_outside(cause))
+    lasted_ms = previous.lasted_ms + newest.pause_ms + generation_ms
+    return Outage(failures=previous.failures + 1, lasted_ms=lasted_ms, is_outside=is_outside(cause))
 
 
 def pause_ms(outage: Outage) -> int:
     if outage.failures > 1:
-        return min(FIRST_PAUSE_MS << min(outage.failures - 2, 16), LONGEST_PAUSE_MS)
+        doublings = min(outage.failures - 2, 16)
+        return min(FIRST_PAUSE_MS << doublings, LONGEST_PAUSE_MS)
     return 0
 
 
@@ -77,14 +88,16 @@ def hopeless(view: View, outage: Outage, *, least: int) -> str:
 
 def failed(outage: Outage) -> str:
     if outage.is_outside:
-        what = "a server or a file system that the program uses"
+        component = "a server or a file system that the program uses"
     else:
-        what = "the network"
-    return f"{what} has failed {outage.failures} times"
+        component = "the network"
+    return f"{component} has failed {outage.failures} times"
 
 
 def needs_check(newest: Plan, first: blame.FaultWitness | None, *, clear: bool) -> bool:
     """Return whether this failure and the one before it have named no host."""
     if first is None or first.cause.failure_class in ("collective_desync", "silent_corruption"):
         return False  # the ranks have reached each other
-    return not clear and not is_outside(first.cause) and (newest.verdict == "inconclusive" or newest.outage is not None)
+    if clear or is_outside(first.cause):
+        return False
+    return newest.verdict == "inconclusive" or newest.outage is not None

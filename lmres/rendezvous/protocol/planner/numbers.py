@@ -27,7 +27,8 @@ from lmres.rendezvous.protocol.planner.vacancies import without_cleared
 from lmres.rendezvous.protocol.view import View
 
 WINDOW = 1000
-SHORTEST, LONGEST = 8, 500
+SHORTEST = 8
+LONGEST = 500
 """The updates that are left out for one spike."""
 SOON = 32
 _REPEATED = "the steps are repeated, to tell bad hardware from bad data"
@@ -52,20 +53,23 @@ class NumbersAnswer:
 
 def joined(stretches: Iterable[tuple[int, int]]) -> Stretches:
     """Return the same steps in order, as the fewest stretches."""
-    found: list[tuple[int, int]] = []
+    merged: list[tuple[int, int]] = []
     for first, last in sorted(stretches):
-        if found and first <= found[-1][1] + 1:
-            found[-1] = found[-1][0], max(found[-1][1], last)
-        else:
-            found.append((first, last))
-    return tuple(found)
+        if merged:
+            previous_first, previous_last = merged[-1]
+            if first <= previous_last + 1:
+                merged[-1] = (previous_first, max(previous_last, last))
+                continue
+        merged.append((first, last))
+    return tuple(merged)
 
 
 def left_out(stretches: Stretches) -> str:
+    if len(stretches) == 1:
+        first, last = stretches[0]
+        if first == last:
+            return f"the update of step {first} is left out"
     steps = ", ".join(f"{first}" if first == last else f"{first} to {last}" for first, last in stretches)
-    is_one = len(stretches) == 1 and stretches[0][0] == stretches[0][1]
-    if is_one:
-        return f"the update of step {steps} is left out"
     return f"the updates of steps {steps} are left out"
 
 
@@ -73,7 +77,7 @@ def without_blame(newest: Plan) -> Plan:
     """Take back the strike and the quarantine that this plan gave for NaN, which has come again in the repeat."""
     if newest.cause is None or newest.cause.trouble is None:
         return newest
-    strikes = tuple(each for each in newest.strikes if each.at_run_ms != newest.run_ms)
+    strikes = tuple(strike for strike in newest.strikes if strike.at_run_ms != newest.run_ms)
     return replace(without_cleared(newest), strikes=strikes)
 
 
@@ -88,21 +92,26 @@ def with_outcome_of_repeat(view: View, newest: Plan) -> Plan:
 
 def answer(newest: Plan, trouble: Trouble, policy: Recovery, restored: int) -> NumbersAnswer:
     """Return what follows from a trouble. ``restored``: the step to which the run can go back."""
-    is_again = _is_again(newest, trouble)
-    earlier = newest.troubles[:-1] if is_again else newest.troubles
-    troubles = (*(each for each in earlier if each.step > restored - WINDOW), trouble)
-    plan = replace(newest, troubles=troubles)
+    is_recurrence = _is_again(newest, trouble)
+    earlier = newest.troubles
+    if is_recurrence:
+        earlier = earlier[:-1]
+    recent = (past for past in earlier if past.step > restored - WINDOW)
+    plan = replace(newest, troubles=(*recent, trouble))
+
     if trouble.kind == "nonfinite" and policy.on_nonfinite == "auto":
-        found = _answer_auto(plan, policy, is_again)
+        response = _answer_auto(plan, policy, is_recurrence)
     else:
-        found = _answer(plan, policy, restored, is_again)
-    return replace(found, is_again=is_again)
+        response = _answer(plan, policy, restored, is_recurrence)
+    return replace(response, is_again=is_recurrence)
 
 
 def _is_again(newest: Plan, trouble: Trouble) -> bool:
     """Return whether this is the NaN for which the run has last gone back."""
-    last = next(reversed(newest.troubles), None)
-    if last is None or not last.kind == trouble.kind == "nonfinite":
+    if not newest.troubles:
+        return False
+    last = newest.troubles[-1]
+    if last.kind != "nonfinite" or trouble.kind != "nonfinite":
         return False
     if trouble.is_left_to_program:
         return trouble.overlaps(last.since, last.step)
@@ -121,14 +130,14 @@ def _advice(*values: str) -> str:
 def _answer_auto(plan: Plan, policy: Recovery, is_again: bool) -> NumbersAnswer:
     """Only a program that has had its time to recover is ended."""
     if is_again:
-        why = "it has come again in the repeat, so the data or the program causes it"
+        diagnosis = "it has come again in the repeat, so the data or the program causes it"
     elif len(plan.troubles) > policy.bad_numbers_limit:
-        why = _too_often(plan)
+        diagnosis = _too_often(plan)
     else:
         return NumbersAnswer(plan, _REPEATED, is_new=True)
     if plan.troubles[-1].is_left_to_program:
-        return NumbersAnswer(plan, f"{why}. {_advice('skip', 'report')}", ends=True)
-    return NumbersAnswer(_left_to_program(plan), f"{why}. From now on the program gets time to recover by itself")
+        return NumbersAnswer(plan, f"{diagnosis}. {_advice('skip', 'report')}", ends=True)
+    return NumbersAnswer(_left_to_program(plan), f"{diagnosis}. From now on the program gets time to recover by itself")
 
 
 def _too_often(plan: Plan) -> str:
@@ -142,33 +151,39 @@ def _answer(plan: Plan, policy: Recovery, restored: int, is_again: bool) -> Numb
         return NumbersAnswer(plan, _too_often(plan), ends=True)
     if trouble.kind == "spike":
         return _spike(plan, trouble, restored)
-    skips = policy.on_nonfinite == "skip"
-    if not is_again and not (skips and any(until == step - 1 for _, until in plan.skipped)):
-        return NumbersAnswer(plan, _REPEATED, is_new=True)
-    if any(first <= step <= until for first, until in plan.skipped):
+
+    may_skip = policy.on_nonfinite == "skip"
+    if not is_again:
+        follows_skipped_step = may_skip and any(last == step - 1 for _, last in plan.skipped)
+        if not follows_skipped_step:
+            return NumbersAnswer(plan, _REPEATED, is_new=True)
+    if any(first <= step <= last for first, last in plan.skipped):
         return NumbersAnswer(plan, "it comes although the optimizers leave out this step", ends=True)
+
     if is_again:
-        words = "it has come again at this step"
+        diagnosis = "it has come again at this step"
     else:
-        words = "it follows a step that is left out"
-    words += ", so the data or the program causes it"
-    if not skips:
-        return NumbersAnswer(plan, f"{words}. {_advice('auto', 'skip', 'report')}", ends=True)
-    return _skipping(plan, step, step, f"{words}: ")
+        diagnosis = "it follows a step that is left out"
+    diagnosis += ", so the data or the program causes it"
+    if not may_skip:
+        return NumbersAnswer(plan, f"{diagnosis}. {_advice('auto', 'skip', 'report')}", ends=True)
+    return _skipping(plan, step, step, f"{diagnosis}: ")
 
 
 def _spike(plan: Plan, trouble: Trouble, restored: int) -> NumbersAnswer:
     if restored >= trouble.step:
         return NumbersAnswer(plan, "no state from before it is kept, so training goes on with it")
+
     first = max(trouble.since, restored) + 1
-    until = max(trouble.until, first + SHORTEST - 1)
-    for before, end in plan.skipped:
-        if before <= until and first <= end + SOON and end > before:
-            first = min(before, first) if restored <= end else first  # else the state has the updates in between
-            until = max(until, first + 2 * (end - before) + 1)
-    if until - first >= LONGEST:
+    last = max(trouble.until, first + SHORTEST - 1)
+    for skipped_first, skipped_last in plan.skipped:
+        if skipped_first <= last and first <= skipped_last + SOON and skipped_last > skipped_first:
+            if restored <= skipped_last:  # else the state has the updates in between
+                first = min(skipped_first, first)
+            last = max(last, first + 2 * (skipped_last - skipped_first) + 1)
+    if last - first >= LONGEST:
         return NumbersAnswer(plan, f"it comes back, and more than {LONGEST} updates would be left out", ends=True)
-    return _skipping(plan, first, until)
+    return _skipping(plan, first, last)
 
 
 def _skipping(plan: Plan, first: int, last: int, words: str = "") -> NumbersAnswer:

@@ -15,37 +15,39 @@ _MAX_NAMED = 3
 
 def misfits(view: View, newest: Plan, cause: Cause | None) -> list[Vacancy]:
     """Return the slots of the hosts that have joined since the snapshot and differ from the hosts that took it."""
-    found = _differing(view, newest, cause)
-    origin = vacancies.plan_of_snapshot(view, newest) if found else None
-    if origin is None:
+    differences = _differing(view, newest, cause)
+    if not differences:
         return []
-    return [
-        Vacancy(
-            node,
-            f"{node.node_id} does not compute the same steps as the hosts before it ({found[node.node_id]}), "
-            "so it needs their versions and a restart of its agent",
-            hard=True,
-            quarantine=True,
-            failure_class="node_unhealthy",
-        )
-        for node in newest.active
-        if node.node_id in found and node not in origin.active
-    ]
+    snapshot_plan = vacancies.plan_of_snapshot(view, newest)
+    if snapshot_plan is None:
+        return []
+
+    vacant = []
+    for node in newest.active:
+        if node.node_id in differences and node not in snapshot_plan.active:
+            reason = (
+                f"{node.node_id} does not compute the same steps as the hosts before it ({differences[node.node_id]}), "
+                "so it needs their versions and a restart of its agent"
+            )
+            vacant.append(Vacancy(node, reason, hard=True, quarantine=True, failure_class="node_unhealthy"))
+    return vacant
 
 
 def remark(view: View, newest: Plan, cause: Cause | None) -> str:
     """Return a clause for the plan's reason that names the differing hosts. Empty unless a verification has failed."""
-    found = list(_differing(view, newest, cause).items())
-    return "; ".join(f"{node_id} differs from the other hosts ({what})" for node_id, what in found[:_MAX_NAMED])
+    differences = list(_differing(view, newest, cause).items())
+    return "; ".join(
+        f"{node_id} differs from the other hosts ({details})" for node_id, details in differences[:_MAX_NAMED]
+    )
 
 
 def _differing(view: View, newest: Plan, cause: Cause | None) -> dict[str, str]:
     if not fallback.is_unproved(cause) or not newest.fallback.failures:
         return {}
     differences = vacancies.differences(view)
-    found = {}
+    by_node = {}
     for node in newest.active:
-        relevant = [each for each in differences.get(node.node_id, ()) if not each.startswith(_NO_EFFECT_ON_RESULTS)]
+        relevant = [text for text in differences.get(node.node_id, ()) if not text.startswith(_NO_EFFECT_ON_RESULTS)]
         if relevant:
-            found[node.node_id] = ", ".join(relevant[:_MAX_NAMED])
-    return found
+            by_node[node.node_id] = ", ".join(relevant[:_MAX_NAMED])
+    return by_node

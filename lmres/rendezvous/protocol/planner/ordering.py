@@ -32,9 +32,16 @@ def first_slots(members: Sequence[Member], config: RunConfig) -> list[Member]:
         return ordered
     if min(numbers.values(), default=None) != 0 or max(numbers.values()) >= config.max_nodes:
         return ordered
-    owners = {numbers[m.node_id]: m for m in ordered if numbers.get(m.node_id, config.min_nodes) < config.min_nodes}
-    others = iter(ordered[len(owners) :])
-    return [*(owners.get(slot) or next(others) for slot in range(config.min_nodes)), *others]
+
+    owners = {numbers[m.node_id]: m for m in ordered if m.node_id in numbers and numbers[m.node_id] < config.min_nodes}
+    spares = iter(ordered[len(owners) :])
+    active = []
+    for slot in range(config.min_nodes):
+        if slot in owners:
+            active.append(owners[slot])
+        else:
+            active.append(next(spares))
+    return [*active, *spares]
 
 
 def may_change(members: Sequence[Member], config: RunConfig) -> bool:
@@ -50,11 +57,19 @@ def may_change(members: Sequence[Member], config: RunConfig) -> bool:
 
 def _numbers(members: Sequence[Member]) -> dict[str, int]:
     """Return the numbers that give the order, by node id."""
-    given = {m.node_id: m.node_rank for m in members if m.node_rank is not None}
-    scheduled = {m.node_id: m.host_index for m in members if m.host_index is not None}
-    return next((each for each in (given, scheduled) if 0 < len(each) == len(set(each.values()))), {})
+    node_ranks = {m.node_id: m.node_rank for m in members if m.node_rank is not None}
+    host_indices = {m.node_id: m.host_index for m in members if m.host_index is not None}
+    for numbers in (node_ranks, host_indices):
+        if numbers and len(set(numbers.values())) == len(numbers):
+            return numbers
+    return {}
+
+
+def _natural_sort_key(host: str) -> list[int | str]:
+    """Split a host name into alternating text and numbers, so that ``gpu2`` sorts before ``gpu10``."""
+    return [int(part) if index % 2 else part for index, part in enumerate(_DIGITS.split(host))]
 
 
 def _sorted(members: Sequence[Member], numbers: Mapping[str, int]) -> list[Member]:
-    hosts = {m.host: [int(part) if i % 2 else part for i, part in enumerate(_DIGITS.split(m.host))] for m in members}
-    return sorted(members, key=lambda m: (m.node_id not in numbers, numbers.get(m.node_id, 0), hosts[m.host]))
+    host_keys = {m.host: _natural_sort_key(m.host) for m in members}
+    return sorted(members, key=lambda m: (m.node_id not in numbers, numbers.get(m.node_id, 0), host_keys[m.host]))

@@ -12,6 +12,7 @@ from lmres.errors import ExitCode
 from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.groups import group_view
 from lmres.rendezvous.protocol.plan import (
+    Action,
     ActiveNode,
     Cause,
     Fallback,
@@ -74,51 +75,51 @@ class Case:
 def calm_case(newest: Plan, generation_ms: int, state: Resume | None, vacancies: list[Vacancy]) -> Case:
     """Return the facts of a new start without a failure."""
     run_ms = newest.run_ms + generation_ms
-    back = Fallback(own_failure=newest.fallback.own_failure)
-    return Case(strikes=newest.strikes, streak=Streak(), run_ms=run_ms, vacancies=vacancies, state=state, fallback=back)
+    fallback = Fallback(own_failure=newest.fallback.own_failure)
+    return Case(
+        strikes=newest.strikes, streak=Streak(), run_ms=run_ms, vacancies=vacancies, state=state, fallback=fallback
+    )
 
 
 def recovery_plan(view: View, newest: Plan, case: Case, active: tuple[ActiveNode, ...], slots: SlotChanges) -> Plan:
     """Return the plan for these active nodes. The run continues without the slots that stay empty."""
     generation = newest.generation + 1
-    emptied = (*slots.filled, *slots.empty, *slots.undone)
-    accused = to_be_replaced(view, newest)
-    recalled = {member.node_id for member in slots.chosen.values()}.intersection(view.reserve_ids())
-    quarantined = [q for q in newest.quarantined if _still_held(view, q) and q.node_id not in recalled]
-    quarantined += [
-        Quarantined(node_id=v.node.node_id, generation=generation, reason=v.reason, is_reserve=v.is_reserve)
-        for v in emptied
-        if v.quarantine
-    ]
-    quarantined = [replace(q, is_reserve=False) if q.node_id in accused else q for q in quarantined]
-    held = {q.node_id for q in quarantined} | {n.node_id for n in newest.active}
-    quarantined += [  # accused after another node had taken its slot
-        Quarantined(node_id=node_id, generation=generation, reason=f"{node_id} was at fault ({found.headline()})")
-        for node_id, found in sorted(accused.items())
-        if node_id not in held
-    ]
+    vacated = (*slots.filled, *slots.empty, *slots.undone)
+    quarantined = _next_quarantined(view, newest, slots)
     quarantined_ids = {q.node_id for q in quarantined}
     dismissed = {v.node.node_id: v.reason for v in slots.filled if v.dismissed}
-    busy = {*quarantined_ids, *dismissed, *(n.node_id for n in active)}
-    cause = case.cause
-    charged = case.charged
+    unavailable = {*quarantined_ids, *dismissed, *(n.node_id for n in active)}
     is_refused = is_refusal(case.cause)
-    is_charged = charged is not None and all(v.node.slot != charged.slot for v in emptied)
-    wish = emptied[0] if emptied else None  # without a failure and without this, it is a rehearsal
-    has_failed = cause is not None and bool(traits_of(cause.failure_class).sized_as)
+
+    charged: tuple[str, ...] = ()
+    if case.charged is not None and all(v.node.slot != case.charged.slot for v in vacated):
+        charged = (case.charged.node_id,)
+
+    cause = case.cause
+    run_failures = newest.run_failures or 0
+    if cause is not None:
+        failure_class = cause.failure_class
+        if traits_of(failure_class).sized_as:
+            run_failures += 1
+    elif vacated:
+        failure_class = vacated[0].failure_class
+        cause = vacated[0].cause
+    else:  # without a failure and without a vacancy, it is a rehearsal
+        failure_class = "none"
+
     return Plan(
         generation=generation,
         from_generation=newest.generation,
-        action="shrink" if slots.empty or slots.undone else "replace" if slots.filled else "restart",
-        failure_class=cause.failure_class if cause is not None else wish.failure_class if wish else "none",
+        action=_action(slots),
+        failure_class=failure_class,
         active=active,
-        standby=tuple(m.node_id for m in view.usable() if m.node_id not in busy),
+        standby=tuple(m.node_id for m in view.usable() if m.node_id not in unavailable),
         quarantined=tuple(quarantined),
         reason=_reason(view, case, slots, newest.first_slot),
         recovery_source={str(n.slot): "none" for n in active},
         verdict="attributed" if case.clear else "inconclusive",
-        cause=cause or (wish.cause if wish else None),
-        charged=(charged.node_id,) if charged is not None and is_charged else (),
+        cause=cause,
+        charged=charged,
         dismissed=dismissed,
         strikes=tuple(s for s in case.strikes if s.node_id not in quarantined_ids),
         streak=case.streak,
@@ -131,29 +132,63 @@ def recovery_plan(view: View, newest: Plan, case: Case, active: tuple[ActiveNode
         pause_ms=case.pause_ms,
         checks_hosts=case.checks_hosts or None,
         crawls=case.crawls or None,
-        run_failures=(newest.run_failures or 0) + has_failed or None,
+        run_failures=run_failures or None,
         restarts_without_state=newest.restarts_without_state,
         skipped=newest.skipped,
         troubles=newest.troubles,
     )
 
 
+def _action(slots: SlotChanges) -> Action:
+    if slots.empty or slots.undone:
+        return "shrink"
+    if slots.filled:
+        return "replace"
+    return "restart"
+
+
+def _next_quarantined(view: View, newest: Plan, slots: SlotChanges) -> list[Quarantined]:
+    """Return the quarantined nodes of the plan that follows ``newest``."""
+    generation = newest.generation + 1
+    faulty = to_be_replaced(view, newest)
+    recalled = {member.node_id for member in slots.chosen.values()}.intersection(view.reserve_ids())
+    quarantined = [q for q in newest.quarantined if _still_held(view, q) and q.node_id not in recalled]
+    quarantined += [
+        Quarantined(node_id=v.node.node_id, generation=generation, reason=v.reason, is_reserve=v.is_reserve)
+        for v in (*slots.filled, *slots.empty, *slots.undone)
+        if v.quarantine
+    ]
+    quarantined = [replace(q, is_reserve=False) if q.node_id in faulty else q for q in quarantined]
+
+    handled = {q.node_id for q in quarantined} | {n.node_id for n in newest.active}
+    for node_id, cause in sorted(faulty.items()):
+        if node_id not in handled:  # accused after another node had taken its slot
+            reason = f"{node_id} was at fault ({cause.headline()})"
+            quarantined.append(Quarantined(node_id=node_id, generation=generation, reason=reason))
+    return quarantined
+
+
 def _reason(view: View, case: Case, slots: SlotChanges, first_slot: int) -> str:
+    parts = []
     if case.cause and case.cause.headline() not in case.fallback.reason:
-        parts = [case.cause.headline()]
-    else:
-        parts = []
-    parts += filter(None, [case.remark])
+        parts.append(case.cause.headline())
+    if case.remark:
+        parts.append(case.remark)
+
     for v in slots.filled:
         slot = first_slot + v.node.slot
-        heir = slots.chosen[v.node.slot].node_id
-        move = f"slot {slot} goes from {v.node.node_id} to {heir}: {v.reason}"
-        parts.append(move if v.node.node_id else f"{heir} takes slot {slot}, which was empty")
-        if heir in view.reserve_ids():
-            parts.append(f"{heir} was quarantined only for crashes or hangs, and there is no standby")
+        replacement = slots.chosen[v.node.slot].node_id
+        if v.node.node_id:
+            parts.append(f"slot {slot} goes from {v.node.node_id} to {replacement}: {v.reason}")
+        else:
+            parts.append(f"{replacement} takes slot {slot}, which was empty")
+        if replacement in view.reserve_ids():
+            parts.append(f"{replacement} was quarantined only for crashes or hangs, and there is no standby")
     has_one_node = view.config is not None and view.config.max_nodes == 1  # then no standby can ever join
-    for v in () if has_one_node else slots.kept:
-        parts.append(f"{v.node.node_id} keeps slot {first_slot + v.node.slot} because there is no standby: {v.reason}")
+    if not has_one_node:
+        for v in slots.kept:
+            slot = first_slot + v.node.slot
+            parts.append(f"{v.node.node_id} keeps slot {slot} because there is no standby: {v.reason}")
     for v in slots.empty:
         parts.append(f"the others go on without {v.node.node_id}, because there is no standby: {v.reason}")
     if slots.empty:
@@ -162,15 +197,15 @@ def _reason(view: View, case: Case, slots: SlotChanges, first_slot: int) -> str:
         names = some_names([v.node.node_id for v in slots.undone])
         parts.append(f"the larger group has failed, so the others go on without {names}")
         parts += [v.reason for v in slots.undone if v.reason]
+
     if case.checks_hosts:
         parts.append("no host is named, so the hosts check each other first")
     if case.pause_ms:
-        outage = None if case.fallback.hands_off else case.outage
-        if outage and outage.pause_ms:
-            why = network.failed(outage)
+        if case.outage and case.outage.pause_ms and not case.fallback.hands_off:
+            delay_reason = network.failed(case.outage)
         else:
-            why = "the failure has come again"
-        parts.append(f"{why}, so the start waits {round(case.pause_ms / 1000, 1):g} s")
+            delay_reason = "the failure has come again"
+        parts.append(f"{delay_reason}, so the start waits {round(case.pause_ms / 1000, 1):g} s")
     return "; ".join(dict.fromkeys(parts))
 
 
@@ -184,8 +219,8 @@ def settle_time(view: View, case: Case, slots: SlotChanges) -> Settle:
         return "window"
     for vacancy in slots.filled:
         member = slots.chosen[vacancy.node.slot]
-        late = view.revision_of(Member, member.node_id) > vacancy.since_revision > 0
-        if late and member.node_id != vacancy.node.node_id:
+        joined_after_loss = view.revision_of(Member, member.node_id) > vacancy.since_revision > 0
+        if joined_after_loss and member.node_id != vacancy.node.node_id:
             return "window"
     if case.cause is not None and case.cause.rank is not None:
         return "brief"
@@ -194,16 +229,22 @@ def settle_time(view: View, case: Case, slots: SlotChanges) -> Settle:
 
 def _still_held(view: View, item: Quarantined) -> bool:
     hold = view.hold(item.node_id)
-    return not (hold is not None and hold.kind == "readmit" and hold.generation >= item.generation)
+    is_readmitted = hold is not None and hold.kind == "readmit" and hold.generation >= item.generation
+    return not is_readmitted
 
 
 def active_nodes(members: list[Member]) -> tuple[ActiveNode, ...]:
-    return tuple(active_node(i, m) for i, m in enumerate(members))
+    return tuple(active_node(slot, member) for slot, member in enumerate(members))
 
 
 def stop_plan(newest: Plan, lasted_ms: int, reason: str, code: ExitCode, case: Case | None = None) -> Plan:
     """Return the last plan. ``lasted_ms``: the duration of the generation of ``newest``. ``case``: of its failure."""
-    cause = case.cause if case is not None else None
+    cause = None
+    streak = newest.streak
+    if case is not None:
+        cause = case.cause
+        streak = case.streak
+
     plan = Plan(
         generation=newest.generation + 1,
         from_generation=newest.generation,
@@ -215,7 +256,7 @@ def stop_plan(newest: Plan, lasted_ms: int, reason: str, code: ExitCode, case: C
         verdict="attributed" if case is None or case.clear else "inconclusive",
         cause=cause,
         strikes=newest.strikes,
-        streak=(case or newest).streak,
+        streak=streak,
         run_ms=newest.run_ms + lasted_ms,
         origin=newest.origin + 1,
         exit_code=int(code),
@@ -231,66 +272,96 @@ def run_plan(view: View, parts: Mapping[int, Plan], lead: int, *, joins_at: int 
     It has the cause and the reason of the group ``lead``. ``joins_at``: the step of the replicas that train meanwhile.
     """
     newest = view.newest_plan()
-    main = parts[lead]
+    lead_plan = parts[lead]
     generation = view.generation + 1
-    size = len(main.active)
-    groups = len(newest.generations) if newest is not None else len(parts)
-    nodes = dict(enumerate(newest.active if newest is not None else ()))
-    kept = []
+    group_size = len(lead_plan.active)
+    if newest is None:
+        generations = (generation,) * len(parts)
+        nodes: dict[int, ActiveNode] = {}
+        already_quarantined: tuple[Quarantined, ...] = ()
+        skipped_ranges = []
+    else:
+        generations = tuple(generation if group in parts else old for group, old in enumerate(newest.generations))
+        nodes = dict(enumerate(newest.active))
+        already_quarantined = newest.quarantined
+        skipped_ranges = list(newest.skipped)
+    for part in parts.values():
+        skipped_ranges += part.skipped
+    skipped = numbers.joined(skipped_ranges)
+
+    group_plans = []
     sources = dict[str, str]()
     writers = dict[str, str]()
-    skipped = numbers.joined(each for plan in (*parts.values(), newest) if plan is not None for each in plan.skipped)
     for group, part in sorted(parts.items()):
-        before = group_view(view, group).newest_plan()
-        first = group * size
+        previous = group_view(view, group).newest_plan()
+        starts = 0
+        if previous is not None:
+            starts = previous.starts or 0
         does_start = part.action != "stop" and all(n.node_id for n in part.active)
-        starts = ((before.starts or 0) if before is not None else 0) + does_start
-        own = replace(part, generation=generation, group=group, starts=starts, skipped=skipped)
-        kept.append(replace(own, standby=(), quarantined=()))
-        nodes |= {first + n.slot: replace(n, slot=first + n.slot) for n in part.active}
+        if does_start:
+            starts += 1
+        group_plans.append(
+            replace(
+                part, generation=generation, group=group, starts=starts, skipped=skipped, standby=(), quarantined=()
+            )
+        )
+
+        first_slot = group * group_size
+        nodes |= {first_slot + n.slot: replace(n, slot=first_slot + n.slot) for n in part.active}
         heals = joins_at and does_start
-        sources |= {str(first + int(slot)): "replica" if heals else to for slot, to in part.recovery_source.items()}
+        for local_slot, source in part.recovery_source.items():
+            sources[str(first_slot + int(local_slot))] = "replica" if heals else source
         writers |= {f"{group}.{rank}": node_id for rank, node_id in part.writers.items()}
-    held = newest.quarantined if newest is not None else ()
-    quarantined = _quarantined_by(parts.values(), {n.node_id for n in nodes.values()})
-    busy = {*quarantined, *(n.node_id for n in nodes.values())}
+
+    active_ids = {n.node_id for n in nodes.values()}
+    quarantined = _quarantined_by(parts.values(), active_ids)
+    for node_id, entry in quarantined.items():
+        if entry not in already_quarantined:
+            quarantined[node_id] = replace(entry, generation=generation)
+    unavailable = active_ids.union(quarantined)
+
+    reason = lead_plan.reason
+    if len(parts) == 1 and newest is not None:
+        reason = f"replica {lead}: {reason}"
     plan = Plan(
         generation=generation,
         from_generation=view.generation,
-        action=main.action,
-        failure_class=main.failure_class,
-        active=tuple(nodes[slot] for slot in range(groups * size)),
-        standby=tuple(node_id for node_id in main.standby if node_id not in busy and view.leaving(node_id) is None),
-        quarantined=tuple(q if q in held else replace(q, generation=generation) for q in quarantined.values()),
-        reason=f"replica {lead}: {main.reason}" if len(parts) == 1 and newest is not None else main.reason,
-        recovery_step=joins_at or main.recovery_step,
+        action=lead_plan.action,
+        failure_class=lead_plan.failure_class,
+        active=tuple(nodes[slot] for slot in range(len(generations) * group_size)),
+        standby=tuple(
+            node_id for node_id in lead_plan.standby if node_id not in unavailable and view.leaving(node_id) is None
+        ),
+        quarantined=tuple(quarantined.values()),
+        reason=reason,
+        recovery_step=joins_at or lead_plan.recovery_step,
         recovery_source=sources,
-        trust=main.trust,
-        verdict=main.verdict,
-        cause=main.cause,
-        charged=main.charged,
-        dismissed=main.dismissed,
-        exit_code=main.exit_code,
-        steps_made=joins_at or main.steps_made,
-        rehearsal=main.rehearsal,
+        trust=lead_plan.trust,
+        verdict=lead_plan.verdict,
+        cause=lead_plan.cause,
+        charged=lead_plan.charged,
+        dismissed=lead_plan.dismissed,
+        exit_code=lead_plan.exit_code,
+        steps_made=joins_at or lead_plan.steps_made,
+        rehearsal=lead_plan.rehearsal,
         skipped=skipped,
         writers=writers,
-        parts=tuple(kept),
-        generations=tuple(generation if newest is None or n in parts else newest.generations[n] for n in range(groups)),
+        parts=tuple(group_plans),
+        generations=generations,
     )
     return named(plan)
 
 
 def _quarantined_by(parts: Iterable[Plan], active: Collection[str]) -> dict[str, Quarantined]:
     """Merge the quarantines of several groups. Only one of them may know that a reserve is accused, or has a slot."""
-    found: dict[str, Quarantined] = {}
+    by_node: dict[str, Quarantined] = {}
     for part in parts:
-        for item in part.quarantined:
-            if not item.is_reserve:
-                found[item.node_id] = item
-            elif item.node_id not in active:
-                found.setdefault(item.node_id, item)
-    return found
+        for entry in part.quarantined:
+            if not entry.is_reserve:
+                by_node[entry.node_id] = entry
+            elif entry.node_id not in active:
+                by_node.setdefault(entry.node_id, entry)
+    return by_node
 
 
 def named(plan: Plan) -> Plan:
@@ -299,33 +370,40 @@ def named(plan: Plan) -> Plan:
 
 
 def aside_notice(key: tuple[int, int]) -> str:
-    return f"the state of step {key[0]} is set aside in files"
+    step, _ = key
+    return f"the state of step {step} is set aside in files"
 
 
 def resumed(plan: Plan, state: Resume | None) -> Plan:
     """Return the plan with the state that it restores."""
     if state is None:
         return plan
-    back = plan.fallback
-    parts = [part for part in (plan.reason,) if part]
-    if back.reason:
-        parts.append(back.reason)
+
+    fallback = plan.fallback
+    parts = []
+    if plan.reason:
+        parts.append(plan.reason)
+    if fallback.reason:
+        parts.append(fallback.reason)
         parts.append(f"the program starts by itself, from its own newest checkpoint if it has one{state.silence}")
     else:
         parts.append(state.words)
         if state.is_finished:
             parts.append("the run has finished there, so only what follows its loop runs, unless the loop goes further")
-        if back.failures and state.step:
-            if back.direct:
-                how = "at the first forward, without seeking"
+        if fallback.failures and state.step:
+            if is_unproved(plan.cause):
+                strategy = "in another way"
+            elif fallback.direct:
+                strategy = "at the first forward, without seeking"
             else:
-                how = "with a looser search for the loop"
-            how = "in another way" if is_unproved(plan.cause) else how
-            parts.append(f"the resume has failed {'twice' if back.failures > 1 else 'once'} and is tried again {how}")
+                strategy = "with a looser search for the loop"
+            times = "twice" if fallback.failures > 1 else "once"
+            parts.append(f"the resume has failed {times} and is tried again {strategy}")
     if plan.set_aside is not None:
         parts.append(aside_notice(plan.set_aside))
-    if back.hands_off:
+    if fallback.hands_off:
         parts.append("the workers run without protection, because it may be the cause")
+
     return replace(
         plan,
         recovery_step=state.step,

@@ -35,7 +35,9 @@ Phase = Literal["gather", "pause", "tell", "over"]
 
 GATHER_MS = 2_500
 """The agents of one job get the signal within a second or two of each other."""
-PAUSE_SHARE, TELL_SHARE, WRITE_SHARE = 0.4, 0.6, 0.9
+PAUSE_SHARE = 0.4
+TELL_SHARE = 0.6
+WRITE_SHARE = 0.9
 """When each part is over, as a share of the grace. The rest is for the agent's own end."""
 ASK_SHARE = 0.05
 """The least time for the vaults' reports, if an outage of the store has used up all the time before writing."""
@@ -75,14 +77,14 @@ class Notice:
 
 def heard(before: Notice | None, signal: str, now_ms: int, grace_ms: int) -> Notice | None:
     """Return the notice that counts after this signal, or None if the agent must end at once."""
-    warning = signal in WARNINGS
-    within_ms = UNHURRIED_MS if warning else grace_ms
-    notice = Notice(reason=f"{signal} received", at_ms=now_ms, within_ms=within_ms, is_warning=warning)
+    is_warning = signal in WARNINGS
+    within_ms = UNHURRIED_MS if is_warning else grace_ms
+    notice = Notice(reason=f"{signal} received", at_ms=now_ms, within_ms=within_ms, is_warning=is_warning)
     if before is None:
         return notice
-    if before.is_warning and not warning:
+    if before.is_warning and not is_warning:
         return notice  # the final signal after the warning
-    if warning or now_ms - before.at_ms < SAME_SIGNAL_MS:
+    if is_warning or now_ms - before.at_ms < SAME_SIGNAL_MS:
         return before
     return None
 
@@ -122,19 +124,26 @@ class Notices:
 
     def phase(self, view: View, newest: Plan | None, now_ms: int) -> Phase:
         """Return the latest phase that any notice has reached."""
+        keys = []
         if newest is not None:
-            notices = [view.leaving(n) for n in told_to_leave(view, newest)]
-        else:
-            notices = []
-        keys = [(notice.incarnation, notice.within_ms) for notice in notices if notice is not None]
-        if newest is not None and (stop := view.stop_request()) is not None and stop.store_host:
-            keys.append((stop.store_host, stop.within_ms))
+            for node_id in told_to_leave(view, newest):
+                notice = view.leaving(node_id)
+                if notice is not None:
+                    keys.append((notice.incarnation, notice.within_ms))
+            stop = view.stop_request()
+            if stop is not None and stop.store_host:
+                keys.append((stop.store_host, stop.within_ms))
         self._read_ms = {key: self._read_ms.get(key, now_ms) for key in keys}
+
         phases: list[Phase] = ["gather"]
         for key in keys:
-            phase = phase_of(now_ms - self._read_ms[key], within_ms=key[1])
-            is_due = phase in ("tell", "over") and now_ms - self._asked_ms.setdefault(key, now_ms) < ASK_SHARE * key[1]
-            phases.append("tell" if is_due else phase)
+            _, within_ms = key
+            phase = phase_of(now_ms - self._read_ms[key], within_ms=within_ms)
+            if phase in ("tell", "over"):
+                requested_ms = self._asked_ms.setdefault(key, now_ms)
+                if now_ms - requested_ms < ASK_SHARE * within_ms:
+                    phase = "tell"
+            phases.append(phase)
         return max(phases, key=get_args(Phase).index)
 
 
@@ -158,8 +167,8 @@ def was_told_to_end(view: View) -> bool:
 def was_stopped(view: View, exit_code: int | None) -> bool:
     """Return whether an operator or a scheduler has ended the run. It has the exit code of a failure even so."""
     newest = view.newest_plan()
-    is_asked = view.stop_request() is not None or was_told_to_end(view)
-    return is_asked and exit_code == ExitCode.TRAINING_FAILED and (newest is None or newest.cause is None)
+    was_requested = view.stop_request() is not None or was_told_to_end(view)
+    return was_requested and exit_code == ExitCode.TRAINING_FAILED and (newest is None or newest.cause is None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -193,21 +202,22 @@ def shutdown(view: View, newest: Plan, *, spare: int, phase: Phase, others_wait:
         return Shutdown(reason, whole=True, exit_code=ExitCode.INFRASTRUCTURE_LOST)
     if stop is not None:
         return Shutdown(f"stopped by the operator: {stop.reason}", whole=True, sets_aside=not stop.discard)
+
     nodes = told_to_leave(view, newest)
     if not nodes:
         return None
-    reasons = {notice.reason for n in nodes if (notice := view.leaving(n)) is not None}
-    what = f"{some_names(nodes)}: {', '.join(sorted(reasons))}"
-    told = set(nodes)
-    if phase == "gather" and any(m.node_id not in told for m in view.live_members()):
-        return Shutdown(f"{what}; waiting to see whether the whole job was told to end", gathering=True)
+    reasons = {notice.reason for notice in map(view.leaving, nodes) if notice is not None}
+    details = f"{some_names(nodes)}: {', '.join(sorted(reasons))}"
+    preempted = set(nodes)
+    if phase == "gather" and any(m.node_id not in preempted for m in view.live_members()):
+        return Shutdown(f"{details}; waiting to see whether the whole job was told to end", gathering=True)
     if len(nodes) <= spare:
         return None
-    if all(n.node_id in told for n in newest.active if view.is_live(n.node_id, n.incarnation)):
-        return Shutdown(f"the job was told to end ({what})", nodes=nodes, whole=True)
+    if all(n.node_id in preempted for n in newest.active if view.is_live(n.node_id, n.incarnation)):
+        return Shutdown(f"the job was told to end ({details})", nodes=nodes, whole=True)
     if not others_wait:
-        return Shutdown(f"{what}; no standby is there and recovery.on_no_standby is fail", nodes=nodes, whole=True)
-    return Shutdown(what, nodes=nodes)
+        return Shutdown(f"{details}; no standby is there and recovery.on_no_standby is fail", nodes=nodes, whole=True)
+    return Shutdown(details, nodes=nodes)
 
 
 # -- the last plan ----------------------------------------------------------------------------------------------------
@@ -228,21 +238,25 @@ def with_files(
     ``homes``: rank to node. ``silent``: nodes that have not reported what they hold. ``made``: steps completed so far.
     """
     if not state.step:
-        late = f"{some_names(silent)} did not report in time what is in memory"
-        why = late if silent else "no state that all ranks have is left"
-        reason = f"{plan.reason}; of {counted(made, 'step')} made none is written to {directory}: {why}"
+        if silent:
+            problem = f"{some_names(silent)} did not report in time what is in memory"
+        else:
+            problem = "no state that all ranks have is left"
+        reason = f"{plan.reason}; of {counted(made, 'step')} made none is written to {directory}: {problem}"
         return replace(plan, reason=reason)
+
     key = Key(state.step, state.from_origin)
     writers = writers_of(held, key, homes)
-    scattered = [str(rank) for rank, node in writers.items() if node is None]
-    if scattered:
-        why = f"no host has all parts of rank {some_names(scattered)}"
-        return replace(plan, reason=f"{plan.reason}; the state of step {key.step} is not written: {why}")
-    lost = f", of {made} made," if made > key.step else ""
+    incomplete_ranks = [str(rank) for rank, node in writers.items() if node is None]
+    if incomplete_ranks:
+        problem = f"no host has all parts of rank {some_names(incomplete_ranks)}"
+        return replace(plan, reason=f"{plan.reason}; the state of step {key.step} is not written: {problem}")
+
+    progress = f", of {made} made," if made > key.step else ""
     sharing = sharing_of(held, key, writers)
     return replace(
         plan,
-        reason=f"{plan.reason}; the state of step {key.step}{lost} goes to {directory}",
+        reason=f"{plan.reason}; the state of step {key.step}{progress} goes to {directory}",
         recovery_step=key.step,
         recovery_origin=key.origin,
         trust=state.trust,
@@ -255,9 +269,12 @@ def with_files(
 def sharing_of(held: Iterable[Holdings], key: Key, ranks: Iterable[int]) -> dict[int, int]:
     """Return the ``sharing_ranks`` among those of these ranks whose shared part all vaults report alike."""
     parts: dict[int, set[StatePart]] = {}
-    for copy in (c for h in held for c in h.copies if (c.step, c.origin) == key):
-        parts.setdefault(copy.rank, set()).add(copy.shared)
-    return sharing_ranks({rank: parts[rank].pop() for rank in parts.keys() & ranks if len(parts[rank]) == 1})
+    for inventory in held:
+        for copy in inventory.copies:
+            if (copy.step, copy.origin) == key:
+                parts.setdefault(copy.rank, set()).add(copy.shared)
+    agreed_parts = {rank: parts[rank].pop() for rank in parts.keys() & ranks if len(parts[rank]) == 1}
+    return sharing_ranks(agreed_parts)
 
 
 def writers_of(held: Collection[Holdings], key: Key, homes: Mapping[int, str]) -> dict[int, str | None]:
@@ -265,23 +282,30 @@ def writers_of(held: Collection[Holdings], key: Key, homes: Mapping[int, str]) -
 
     ``homes``: rank to the node that is preferred.
     """
-    nodes: dict[int, set[str]] = {}
-    for h in held:
+    holders: dict[int, set[str]] = {}
+    holders_of_all: set[str] = set()
+    for inventory in held:
         # A part may be stored with another copy in the same vault.
-        copies = [copy for copy in h.copies if (copy.step, copy.origin) == key]
-        is_spread = any(len(copy.has) < len(PART_NAMES) for copy in copies)
-        if is_spread:
-            there = {part for c in h.copies if c.place == "memory" for part in c.held()}
+        copies = [copy for copy in inventory.copies if (copy.step, copy.origin) == key]
+        is_split = any(len(copy.has) < len(PART_NAMES) for copy in copies)
+        if is_split:
+            in_memory = {part for c in inventory.copies if c.place == "memory" for part in c.held()}
         else:
-            there = set()
+            in_memory = set()
         for copy in copies:
-            if copy.place == "durable" or not is_spread or all(part in there for _, part in copy.parts()):
-                nodes.setdefault(-1 if copy.for_all else copy.rank, set()).add(h.node_id)
-    of_all = nodes.get(-1, set())
-    return {
-        rank: home if home in of_all or home in nodes.get(rank, ()) else min(nodes.get(rank, of_all), default=None)
-        for rank, home in homes.items()
-    }
+            if copy.place == "durable" or not is_split or all(part in in_memory for _, part in copy.parts()):
+                if copy.for_all:
+                    holders_of_all.add(inventory.node_id)
+                else:
+                    holders.setdefault(copy.rank, set()).add(inventory.node_id)
+
+    writers: dict[int, str | None] = {}
+    for rank, preferred in homes.items():
+        if preferred in holders_of_all or preferred in holders.get(rank, ()):
+            writers[rank] = preferred
+        else:
+            writers[rank] = min(holders.get(rank, holders_of_all), default=None)
+    return writers
 
 
 def loss_notice(made: int) -> str:
@@ -325,29 +349,46 @@ def files_result(view: View, newest: Plan) -> str:
         if newest.exit_code == ExitCode.SUCCEEDED:
             return "; all files are written"
         text = "; all files are written, and the next run with this id (--id, --rdzv-id) continues from them"
-        if config and not newest.parts and (nodes := len(newest.writers) // config.local_world_size) < config.min_nodes:
-            text += f" if it has --nnodes={nodes}" + ("" if newest.reshard_refused else " or can reshard the state")
+        if config and not newest.parts:
+            nodes = len(newest.writers) // config.local_world_size
+            if nodes < config.min_nodes:
+                text += f" if it has --nnodes={nodes}"
+                if not newest.reshard_refused:
+                    text += " or can reshard the state"
         return text
-    older = _newest_in_files(view, newest)
-    if older:
-        left = f"from step {older}, which is in files"
-    else:
-        left = "from the program's own checkpoint, if it has one"
+
     if newest.parts or (config is not None and config.is_large):  # no vault may have read the files of all ranks
-        left = "from the newest step that is complete in files, if there is one"
+        resume_point = "from the newest step that is complete in files, if there is one"
+    elif older_step := _newest_in_files(view, newest):
+        resume_point = f"from step {older_step}, which is in files"
+    else:
+        resume_point = "from the program's own checkpoint, if it has one"
     if problems:
-        return f"; some files are missing ({'; '.join(problems[:_MAX_PROBLEMS])}), so the next run continues {left}"
-    late = f"{unfinished} had not finished writing when this agent ended"
-    return f"; {late}; without these files the next run continues {left}"
+        details = "; ".join(problems[:_MAX_PROBLEMS])
+        return f"; some files are missing ({details}), so the next run continues {resume_point}"
+    problem = f"{unfinished} had not finished writing when this agent ended"
+    return f"; {problem}; without these files the next run continues {resume_point}"
 
 
 def _newest_in_files(view: View, newest: Plan) -> int:
     """Return the newest step of which every rank had a file when the last plan was made, 0 if there is none."""
-    ranks: dict[tuple[Key, int], set[int]] = {}
-    size = len(newest.active) * (view.config.local_world_size if view.config is not None else 1)
-    for _, held in view.under(Holdings):
-        for copy in (c for c in held.copies if c.place == "durable"):
-            wanted = copy.world_size or size
-            if len(found := ranks.setdefault((copy.key, wanted), set())) < wanted:
-                found.update(range(wanted) if copy.for_all else [copy.rank])
-    return max((key.step for (key, wanted), found in ranks.items() if len(found) == wanted), default=0)
+    default_world_size = len(newest.active)
+    if view.config is not None:
+        default_world_size *= view.config.local_world_size
+
+    persisted_ranks: dict[tuple[Key, int], set[int]] = {}
+    for _, inventory in view.under(Holdings):
+        for copy in inventory.copies:
+            if copy.place != "durable":
+                continue
+            world_size = copy.world_size or default_world_size
+            ranks = persisted_ranks.setdefault((copy.key, world_size), set())
+            if len(ranks) >= world_size:
+                continue
+            if copy.for_all:
+                ranks.update(range(world_size))
+            else:
+                ranks.add(copy.rank)
+
+    complete_steps = (key.step for (key, world_size), ranks in persisted_ranks.items() if len(ranks) == world_size)
+    return max(complete_steps, default=0)

@@ -72,20 +72,27 @@ def decide_run(
     """
     config = view.config
     newest = view.newest_plan()
-    seen = observed(None)
+    run_observed = observed(None)
     is_over = view.is_over or (newest is None and view.stop_request() is not None)
     if quorum is None or config is None or is_over:
-        return {None: decide(view, policy, seen, checkpointing, watched=watched)}
-    run = _Run(view, config, policy, seen, checkpointing, watched, quorum=quorum, observed_of=observed)
+        return {None: decide(view, policy, run_observed, checkpointing, watched=watched)}
+
+    run = _Run(view, config, policy, run_observed, checkpointing, watched, quorum=quorum, observed_of=observed)
     if newest is None:
         return _start(run)
-    has_parts = all(own.newest_plan() for own in group_views(view))
-    if not has_parts or any(n.node_id in seen.unreadable for n in newest.active):
+    has_parts = all(group.newest_plan() for group in group_views(view))
+    if not has_parts or any(n.node_id in run_observed.unreadable for n in newest.active):
         return {None: Wait(reason="a plan or a registration can not be read; waiting for an agent to repair it")}
-    if ending := _shut_down(run, newest) or _finish(run, newest):
+
+    if ending := _shut_down(run, newest):
         return ending
-    if seen.reconnects and (reason := network.hopeless(view, seen.reconnects, least=policy.no_progress_limit)):
-        return _fail(run, f"{reason}: the replicas can not connect")  # the checks of the hosts have named none
+    if ending := _finish(run, newest):
+        return ending
+    if run_observed.reconnects:
+        reason = network.hopeless(view, run_observed.reconnects, least=policy.no_progress_limit)
+        if reason:  # the checks of the hosts have named none
+            return _fail(run, f"{reason}: the replicas can not connect")
+
     delivery = signals.deliver(run, newest)
     if delivery is not None:
         return {None: delivery}
@@ -104,19 +111,21 @@ class _Run(RecoveryRules):
         return all(self.observed_of(n).pause_overdue for n in training(self.view))
 
     def of(self, group: int) -> _GroupRules:
-        own = group_view(self.view, group)
-        seen = self.observed_of(group)
+        view = group_view(self.view, group)
+        observed = self.observed_of(group)
         policy = replace(self.policy, rehearse_at_step=None)
-        return _GroupRules(own, self.config, policy, seen, self.checkpointing, self.watched, run=self, group=group)
+        return _GroupRules(view, self.config, policy, observed, self.checkpointing, self.watched, run=self, group=group)
 
     def staying(self) -> tuple[int, ...]:
         """Return the groups that train, and were neither asked to leave nor told to end."""
 
-        def stays(own: View) -> bool:
-            return not was_asked(own) and not preemption.told_to_leave(own, _head(own))
+        def stays(replica_view: View) -> bool:
+            return not was_asked(replica_view) and not preemption.told_to_leave(replica_view, _head(replica_view))
 
         view = self.view
-        return view.derived("staying", lambda: tuple(n for n in training(view) if stays(group_view(view, n))))
+        return view.derived(
+            "staying", lambda: tuple(group for group in training(view) if stays(group_view(view, group)))
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -130,7 +139,7 @@ class _GroupRules(RecoveryRules):
 
     @property
     def donors(self) -> tuple[int, ...]:
-        return tuple(n for n in self.run.staying() if n != self.group)
+        return tuple(group for group in self.run.staying() if group != self.group)
 
     @property
     def has_state_elsewhere(self) -> bool:
@@ -159,13 +168,15 @@ class _GroupRules(RecoveryRules):
             return state
         if newest is None:
             return replace(state, lost=state.lost and (state.refused or not self.has_twin))
-        if state.step:
-            own = f"its own is of step {state.step}"
+
+        can_heal = self.donors and not any(failure.cause.trouble for failure in self.view.failures(newest.generation))
+        if can_heal:
+            description = f"gets the state from a replica that trains ({some_names(self.donors)})"
+        elif state.step:
+            description = f"the newest stored state counts, and its own is of step {state.step}"
         else:
-            own = "it has none of its own"
-        words = f"gets the state from a replica that trains ({some_names(self.donors)})"
-        is_given = self.donors and not any(each.cause.trouble for each in self.view.failures(newest.generation))
-        return replace(state, lost=False, words=words if is_given else f"the newest stored state counts, and {own}")
+            description = "the newest stored state counts, and it has none of its own"
+        return replace(state, lost=False, words=description)
 
     def taking(self, nodes: tuple[str, ...]) -> _GroupRules:
         """Return the rules for which the vaults of these nodes must report what they have for this group, too."""
@@ -174,50 +185,65 @@ class _GroupRules(RecoveryRules):
     def fill(self, newest: Plan, case: Case, *, has_ended: bool = False) -> Decision:
         """``has_ended``: the workers do not train any more, although nothing has failed."""
         slots = assign(self.view, newest, case.vacancies, self.observed.silent, self.taken, self.run.view)
-        is_whole = all(n.node_id for n in newest.active)
-        is_calm = case.first is None and not has_ended
+        has_all_nodes = all(n.node_id for n in newest.active)
+        is_training = case.first is None and not has_ended
+
         may_stop = self.policy.on_no_standby != "fail"
-        may_go = may_stop and (case.first is None or not is_whole)
-        may_go = may_go and not (has_ended and not self.donors)  # an empty slot would hold up the start of all
+        may_leave = may_stop and (case.first is None or not has_all_nodes)
+        if has_ended and may_leave and not self.donors:
+            may_leave = False  # an empty slot would hold up the start of all
         is_dispensable = self.group != 0 or self.run.quorum.world == "dynamic"
-        leaves_for = ("drain", "straggler") if is_dispensable else ("drain",)
-        going = tuple(v for v in slots.kept if may_go and v.failure_class in leaves_for)
+        leave_classes = ("drain", "straggler") if is_dispensable else ("drain",)
+        leaving = tuple(v for v in slots.kept if may_leave and v.failure_class in leave_classes)
         if may_stop and self.view.formed(newest.generation):  # the others would wait for the workers of an unfit node
             unfit = (v for v in slots.empty if v.quarantine)
-            going += tuple(v for v in unfit if self.view.is_live(v.node.node_id, v.node.incarnation))
-        takes = () if going or slots.empty else tuple(m.node_id for m in slots.chosen.values())
-        decision: Decision | None = self._let_leave(newest, slots, going) if is_calm and is_whole else None
-        if decision is None and going:
-            decision = Commit(plan=_vacated(self.view, newest, case, going), settle="now")
-        elif decision is None and slots.empty:
-            decision = self._do_without(newest, case, slots)
-        elif decision is None:
-            rules = self.taking(takes)
-            used = {*takes, *(n.node_id for n in newest.active)}
-            waits = rules.wait_for_holdings(self.observed.silent - used)
-            decision = waits or restart(rules, newest, case, slots, self.made(newest, case.first), pause=False)
-        return replace(decision, takes=takes) if isinstance(decision, Wait) and decision.freeze else decision
+            leaving += tuple(v for v in unfit if self.view.is_live(v.node.node_id, v.node.incarnation))
+
+        if is_training and has_all_nodes:
+            wait = self._let_leave(newest, slots, leaving)
+            if wait is not None:
+                return wait
+        if leaving:
+            return Commit(plan=_vacated(self.view, newest, case, leaving), settle="now")
+        if slots.empty:
+            return self._do_without(newest, case, slots)
+        return self._restart_with_standbys(newest, case, slots)
+
+    def _restart_with_standbys(self, newest: Plan, case: Case, slots: SlotChanges) -> Decision:
+        """Restart this group once its nodes and the standbys that it takes have reported their inventories."""
+        standbys = tuple(m.node_id for m in slots.chosen.values())
+        rules = self.taking(standbys)
+        used = {*standbys, *(n.node_id for n in newest.active)}
+        decision: Decision | None = rules.wait_for_holdings(self.observed.silent - used)
+        if decision is None:
+            decision = restart(rules, newest, case, slots, self.made(newest, case.first), pause=False)
+        if isinstance(decision, Wait) and decision.freeze:
+            return replace(decision, takes=standbys)
+        return decision
 
     def _let_leave(self, newest: Plan, slots: SlotChanges, going: tuple[Vacancy, ...]) -> Wait | None:
         """Return a ``Wait`` while the workers train. Nothing has failed, so they leave between two steps."""
-        why = (*going, *slots.filled, *slots.kept, *slots.empty)[0].reason
+        vacancies = (*going, *slots.filled, *slots.kept, *slots.empty)
+        reason = vacancies[0].reason
         if was_asked(self.view):
             if not self.is_member:
                 return None
-            return Wait(reason=f"{why}; its replica leaves after a step")
-        least = self.run.quorum.min_replicas if going else 1
+            return Wait(reason=f"{reason}; its replica leaves after a step")
+
+        min_donors = self.run.quorum.min_replicas if going else 1
         if not (going or slots.filled) or self.view.by_node(Done, newest.generation):
-            return Wait(reason=f"{why}; training goes on until a standby joins")
-        if len(self.donors) < least:
-            if least == 1:
-                others = "another replica has"
+            return Wait(reason=f"{reason}; training goes on until a standby joins")
+        if len(self.donors) < min_donors:
+            if min_donors == 1:
+                condition = "another replica has"
             else:
-                others = f"a standby joins or {least} other replicas have"
-            return Wait(reason=f"{why}; training goes on until {others} the training state")
-        request = LeaveRequest(generation=newest.generation, group=self.group)
+                condition = f"a standby joins or {min_donors} other replicas have"
+            return Wait(reason=f"{reason}; training goes on until {condition} the training state")
+
         if not self.is_member:
             return None
-        return Wait(reason=f"{why}; its replica leaves after a step", leave=request)
+        request = LeaveRequest(generation=newest.generation, group=self.group)
+        return Wait(reason=f"{reason}; its replica leaves after a step", leave=request)
 
     def _do_without(self, newest: Plan, case: Case, slots: SlotChanges) -> Decision:
         """Wait for a standby. A slot that a plan has left empty is no failure."""
@@ -226,11 +252,12 @@ class _GroupRules(RecoveryRules):
         else:
             policy = replace(self.policy, on_no_standby="wait")
         decision = no_standby(newest, replace(self, policy=policy), case, slots.empty, self.made(newest, case.first))
-        whole = self.run.view
+
+        run_view = self.run.view
         quorum = self.run.quorum
-        complete = whole.derived("complete", lambda: sum(map(is_complete, group_views(whole))))
-        begins_together = quorum.world == "fixed" and whole.get(Begun) != Begun(has_begun=True)
-        others_train = complete >= quorum.min_replicas and not begins_together
+        complete_groups = run_view.derived("complete", lambda: _count_complete_groups(run_view))
+        begins_together = quorum.world == "fixed" and run_view.get(Begun) != Begun(has_begun=True)
+        others_train = complete_groups >= quorum.min_replicas and not begins_together
         if isinstance(decision, Wait) and decision.for_standby and others_train:
             reason = decision.reason.replace(STANDBY_WAIT, f"{STANDBY_WAIT}, while the other replicas go on")
             return replace(decision, reason=reason, for_standby=False)
@@ -241,15 +268,16 @@ class _GroupRules(RecoveryRules):
         newest = _head(self.view)
         if blame.witnesses(self.view, newest, frozenset()):
             return recover(self, newest, frozenset())
-        if (waits := self.wait_for_holdings(self.observed.silent)) is not None:
-            return waits
+        if (wait := self.wait_for_holdings(self.observed.silent)) is not None:
+            return wait
+
         state = self.resume(newest, newest.active)
         vacant = missing(self.view, newest, [])
         case = calm_case(newest, self.observed.generation_ms, state, vacant)
         decision = self.fill(newest, replace(case, streak=newest.streak), has_ended=True)
         if isinstance(decision, Commit) and decision.plan.action == "restart":
-            reason = f"{why}; {decision.plan.reason}".strip("; ")
-            return replace(decision, plan=replace(decision.plan, reason=reason, rehearsal=is_rehearsal))
+            full_reason = f"{why}; {decision.plan.reason}".strip("; ")
+            return replace(decision, plan=replace(decision.plan, reason=full_reason, rehearsal=is_rehearsal))
         return decision
 
 
@@ -257,6 +285,10 @@ def _head(own: View) -> Plan:
     newest = own.newest_plan()
     assert newest is not None
     return newest
+
+
+def _count_complete_groups(view: View) -> int:
+    return sum(1 for group in group_views(view) if is_complete(group))
 
 
 def was_asked(own: View) -> bool:
@@ -272,7 +304,9 @@ def _vacated(own: View, newest: Plan, case: Case, vacancies: tuple[Vacancy, ...]
 
 def _wait_for_all(found: Mapping[int, Decision | Plan | None], *, pause: bool = False) -> Decisions | None:
     """Return the waits if one of these groups waits. The vaults of the others stay frozen until it has decided."""
-    waits: dict[int | None, Wait] = {n: each if isinstance(each, Wait) else _FROZEN for n, each in found.items()}
+    waits: dict[int | None, Wait] = {
+        group: outcome if isinstance(outcome, Wait) else _FROZEN for group, outcome in found.items()
+    }
     reason = next((wait.reason for wait in waits.values() if wait.reason), "")
     if not reason:
         return None
@@ -284,38 +318,54 @@ def _together(run: _Run, found: Mapping[int, Decision], *, lead: int | None = No
 
     ``lead``: the group whose reason counts; by default one with the newest state.
     """
-    if (end := next((d for d in found.values() if isinstance(d, Finished)), None)) is not None:
-        return {None: end}
+    for decision in found.values():
+        if isinstance(decision, Finished):
+            return {None: decision}
     if waits := _wait_for_all(found, pause=pause):
         return waits
-    commits = {n: d for n, d in found.items() if isinstance(d, Commit)}
+
+    commits = {group: d for group, d in found.items() if isinstance(d, Commit)}
     if lead is None:
-        lead = max(commits, key=lambda n: commits[n].plan.recovery_step)
-    plan = run_plan(run.view, {n: d.plan for n, d in commits.items()}, lead)
+        lead = max(commits, key=lambda group: commits[group].plan.recovery_step)
+    plan = run_plan(run.view, {group: d.plan for group, d in commits.items()}, lead)
     return {None: Commit(plan=plan, settle=commits[lead].settle, pause=pause), **dict.fromkeys(commits, _FROZEN)}
 
 
 def _start(run: _Run) -> Decisions:
     """Give all slots out, and let the vaults of each group look for its files."""
     config = run.config
-    size = run.quorum.replica_nodes
-    found = first_nodes(replace(run, checkpointing=Checkpointing()))
-    if isinstance(found, Wait):
-        return {None: found}
-    ready, reason = found
-    groups = (config.min_nodes if run.quorum.world == "fixed" else config.max_nodes) // size
-    used = min(groups, len(ready) // size) * size
-    empty = tuple(map(empty_slot, range(size)))
-    active = {n: active_nodes(ready[:used][n * size : (n + 1) * size]) or empty for n in range(groups)}
-    takes = {n: tuple(node.node_id for node in nodes if node.node_id) for n, nodes in active.items()}
-    rules = {n: run.of(n).taking(takes[n]) for n in active}
-    if waits := _wait_for_all({n: replace(rules[n].wait_for_holdings() or _FROZEN, takes=takes[n]) for n in rules}):
+    group_size = run.quorum.replica_nodes
+    selection = first_nodes(replace(run, checkpointing=Checkpointing()))
+    if isinstance(selection, Wait):
+        return {None: selection}
+    ready, reason = selection
+
+    slot_count = config.min_nodes if run.quorum.world == "fixed" else config.max_nodes
+    groups = range(slot_count // group_size)
+    filled_groups = min(len(groups), len(ready) // group_size)
+    empty = tuple(map(empty_slot, range(group_size)))
+    active = dict.fromkeys(groups, empty)
+    for group in range(filled_groups):
+        active[group] = active_nodes(ready[group * group_size : (group + 1) * group_size])
+
+    rules = {}
+    group_waits = {}
+    for group in groups:
+        node_ids = tuple(node.node_id for node in active[group] if node.node_id)
+        rules[group] = run.of(group).taking(node_ids)
+        wait = rules[group].wait_for_holdings() or _FROZEN
+        group_waits[group] = replace(wait, takes=node_ids)
+    if waits := _wait_for_all(group_waits):
         return waits
-    has_twin = any((state := each.resume(None, active[n])) and state.step for n, each in rules.items())
-    standby = tuple(m.node_id for m in ready[used:])
-    return _together(
-        run, {n: first_plan(replace(rules[n], has_twin=has_twin), active[n], standby, reason) for n in rules}
-    )
+
+    states = (rules[group].resume(None, active[group]) for group in groups)
+    has_state = any(state is not None and state.step for state in states)
+    standby = tuple(m.node_id for m in ready[filled_groups * group_size :])
+    decisions = {}
+    for group in groups:
+        group_rules = replace(rules[group], has_twin=has_state)
+        decisions[group] = first_plan(group_rules, active[group], standby, reason)
+    return _together(run, decisions)
 
 
 def _shut_down(run: _Run, newest: Plan) -> Decisions | None:
@@ -325,8 +375,11 @@ def _shut_down(run: _Run, newest: Plan) -> Decisions | None:
     spare = spare_count(view) if staying else 0
     others_wait = run.policy.on_no_standby != "fail"
     shutdown = preemption.shutdown(view, newest, spare=spare, phase=run.observed.leaving, others_wait=others_wait)
-    if shutdown is None or (shutdown.nodes and not shutdown.whole and len(staying) >= run.quorum.min_replicas):
+    if shutdown is None:
         return None
+    if shutdown.nodes and not shutdown.whole and len(staying) >= run.quorum.min_replicas:
+        return None
+
     pause = bool(training(view)) and may_pause(run, newest, shutdown)
     if wait := wait_to_leave(run, newest, shutdown, pause=pause):
         return {None: wait}
@@ -334,76 +387,97 @@ def _shut_down(run: _Run, newest: Plan) -> Decisions | None:
 
 
 def _last_parts(run: _Run, shutdown: preemption.Shutdown) -> dict[int, Decision]:
-    rules = map(run.of, range(len(group_views(run.view))))
-    return {each.group: last_plan(each, _head(each.view), shutdown, pause=False) for each in rules}
+    all_rules = map(run.of, range(len(group_views(run.view))))
+    return {rules.group: last_plan(rules, _head(rules.view), shutdown, pause=False) for rules in all_rules}
 
 
 def _finish(run: _Run, newest: Plan) -> Decisions | None:
     """Decide for a run in which the workers of each group have ended with exit code 0, or can not start."""
     views = group_views(run.view)
     epoch = run.view.get(Epoch)
-    ended = [n for n, own in enumerate(views) if have_all(own, Done)]
-    absent = [n for n, own in enumerate(views) if n not in ended and not is_complete(own)]
+    ended = [n for n, view in enumerate(views) if have_all(view, Done)]
+    absent = [n for n, view in enumerate(views) if n not in ended and not is_complete(view)]
     finished = epoch.finished if epoch is not None else ()  # from the final state, no step is left to make
     late = [n for n in ended if not have_all(views[n], Stepped) and n not in finished]
     has_result = len(late) < len(ended)
     is_last = has_result or not absent or epoch is None or epoch.is_last
     if not ended or len(ended) + len(absent) < len(views) or not is_last:
         return None
+
     if finished and not has_result:  # those that have ended relied on these
         if any(spare_count(views[n]) >= run.quorum.replica_nodes for n in absent):
             return None
-        why = f"replica {some_names(sorted(finished))} completed the training"
-        return _fail(run, f"{why}, but was lost before the end of the program, so the job must be started again")
+        problem = f"replica {some_names(sorted(finished))} completed the training"
+        return _fail(run, f"{problem}, but was lost before the end of the program, so the job must be started again")
+
     is_fixed = run.quorum.world == "fixed"
     causes = {n: _head(views[n]).cause for n in late}
-    last = max(done.step or 0 for n in ended for done in views[n].by_node(Done, views[n].generation).values())
+    final_step = max(done.step or 0 for n in ended for done in views[n].by_node(Done, views[n].generation).values())
     for n, cause in causes.items():
-        if has_result and cause and cause.failure_class == "collective_desync" and (cause.step or 0) >= last:
-            why = f"the others have ended the program where replica {n} went on: {cause.detail}"
-            return _fail(run, why, ExitCode.NO_PROGRESS)
+        if has_result and cause and cause.failure_class == "collective_desync" and (cause.step or 0) >= final_step:
+            problem = f"the others have ended the program where replica {n} went on: {cause.detail}"
+            return _fail(run, problem, ExitCode.NO_PROGRESS)
+
     if has_result and is_fixed and run.checkpointing.enabled:
         if absent == [0] and spare_count(views[0]) >= run.quorum.replica_nodes:
             return None
         # The end of the others may not be that of a replica that has failed by itself. A signal may have ended all.
         failed = {n for n, c in causes.items() if c and (c.exit_status == 0 or not fallback.is_from_outside(c))}
-        owing = [n for n in late if n == 0 or n in failed]
-        if owing and all(map(is_complete, views)):
-            why = f"replica {some_names(owing)} came back too late for the end of the program, so all repeat it"
-            found = dict[int, Decision]()
-            taken = frozenset[str]()
-            for n in ended:
-                found[n] = replace(run.of(n), taken=taken).start_again(why)
-                taken |= _taken_by(run, found[n])
-            return _together(run, found)
-    replicas = counted(len(views), "replica")
-    reason = f"{len(ended) - len(late) * has_result} of {replicas} ended the program with exit code 0"
-    if has_result and is_fixed and (left_out := sorted((*late, *absent))):
-        names = some_names(left_out)
+        must_repeat = [n for n in late if n == 0 or n in failed]
+        if must_repeat and all(map(is_complete, views)):
+            problem = (
+                f"replica {some_names(must_repeat)} came back too late for the end of the program, so all repeat it"
+            )
+            return _restart_together(run, ended, problem)
+
+    completed = ended
+    if has_result:
+        completed = [group for group in ended if group not in late]
+    reason = f"{len(completed)} of {counted(len(views), 'replica')} ended the program with exit code 0"
+    missed_end = sorted((*late, *absent))
+    if has_result and is_fixed and missed_end:
+        names = some_names(missed_end)
         reason += f"; replica {names} was not there at the end, so what only its ranks do then is not done"
-        if 0 in left_out:
+        if 0 in missed_end:
             return _fail(run, f"{reason}. It has rank 0, so the job must be started again")
-    files = {n: final_files(run.of(n), _head(views[n])) for n in ended if n not in late or not has_result}
-    if waits := _wait_for_all(files):
+    return _succeed(run, newest, completed, reason)
+
+
+def _restart_together(run: _Run, groups: list[int], reason: str) -> Decisions:
+    """Restart these groups with a single plan. No two of them take the same standby."""
+    decisions = dict[int, Decision]()
+    taken = frozenset[str]()
+    for group in groups:
+        decisions[group] = replace(run.of(group), taken=taken).start_again(reason)
+        taken |= _taken_by(run, decisions[group])
+    return _together(run, decisions)
+
+
+def _succeed(run: _Run, newest: Plan, groups: list[int], reason: str) -> Decisions:
+    """Finish the run successfully, and persist the final snapshots of these groups."""
+    views = group_views(run.view)
+    outcomes = {group: final_files(run.of(group), _head(views[group])) for group in groups}
+    if waits := _wait_for_all(outcomes):
         return waits
-    parts = {n: each for n, each in files.items() if isinstance(each, Plan)}
+
+    parts = {group: outcome for group, outcome in outcomes.items() if isinstance(outcome, Plan)}
+    plan = None
     if parts:
-        plan = replace(run_plan(run.view, parts, min(parts)), reason=parts[min(parts)].reason)
-    else:
-        plan = None
+        lead = min(parts)
+        plan = replace(run_plan(run.view, parts, lead), reason=parts[lead].reason)
     return {None: succeeded(newest, reason, plan)}
 
 
 def _fail(run: _Run, reason: str, code: ExitCode = ExitCode.INFRASTRUCTURE_LOST) -> Decisions:
     """End a run that is no success although no worker has failed. Its state goes to files."""
-    end = preemption.Shutdown(reason=reason, whole=True, exit_code=code, sets_aside=True)
-    return _together(run, _last_parts(run, end))
+    shutdown = preemption.Shutdown(reason=reason, whole=True, exit_code=code, sets_aside=True)
+    return _together(run, _last_parts(run, shutdown))
 
 
 def _recover(run: _Run, newest: Plan) -> Decisions:
     views = group_views(run.view)
     taken = frozenset(newest.dismissed)
-    found: Decisions = {}
+    decisions: Decisions = {}
     for group in sorted(range(len(views)), key=lambda n: is_complete(views[n])):
         decision = _of_group(run, group, taken)
         if isinstance(decision, Commit) and decision.plan.action == "stop":
@@ -411,71 +485,85 @@ def _recover(run: _Run, newest: Plan) -> Decisions:
             is_refused = _head(views[group]).is_new_job and is_mismatch(decision.plan.cause)
             if ends_all or is_refused or len(run.of(group).donors) < run.quorum.min_replicas:
                 code = ExitCode(decision.plan.exit_code or ExitCode.TRAINING_FAILED)
-                end = preemption.Shutdown(reason=f"replica {group} has failed", whole=True, exit_code=code)
-                return _together(run, {**_last_parts(run, end), group: decision}, lead=group)
+                shutdown = preemption.Shutdown(reason=f"replica {group} has failed", whole=True, exit_code=code)
+                return _together(run, {**_last_parts(run, shutdown), group: decision}, lead=group)
             decision = Commit(plan=_given_up(views[group], decision.plan), settle="window")  # others may fail alike
+
         taken |= _taken_by(run, decision)
         if isinstance(decision, Commit):
             step = run.observed.step if run.of(group).donors else None
             decision = replace(decision, plan=run_plan(run.view, {group: decision.plan}, group, joins_at=step))
-        found[group] = decision
-    is_steady = not run.view.problems and all(isinstance(d, Wait) and d.is_steady for d in found.values())
-    train = counted(len(views), "replica trains", "replicas train")
-    wait = Wait(reason=f"{len(training(run.view))} of {train}", is_steady=is_steady)
-    return {None: _with_rehearsal(run, newest, wait), **found}
+        decisions[group] = decision
+
+    is_steady = not run.view.problems and all(isinstance(d, Wait) and d.is_steady for d in decisions.values())
+    replica_count = counted(len(views), "replica trains", "replicas train")
+    wait = Wait(reason=f"{len(training(run.view))} of {replica_count}", is_steady=is_steady)
+    return {None: _with_rehearsal(run, newest, wait), **decisions}
 
 
 def _taken_by(run: _Run, decision: Decision) -> set[str]:
     """Return the standbys that a group gets by this decision."""
     if isinstance(decision, Commit):
         return {n.node_id for n in decision.plan.active if group_of(run.view, n.node_id) is None}
-    return set(decision.takes if isinstance(decision, Wait) else ())
+    if isinstance(decision, Wait):
+        return set(decision.takes)
+    return set()
 
 
 def _with_rehearsal(run: _Run, newest: Plan, wait: Wait) -> Wait:
     """Ask the last replica to leave and come back, if a rehearsal is due and no other is on its way."""
     view = run.view
     staying = run.staying()
-    least = run.quorum.min_replicas
-    at_step = restarts.appointment(view, newest, run.policy.rehearse_at_step)
-    request = restarts.due_rehearsal(view, newest, at_step, run.observed.step)
-    if request is None or len(staying) < sum(map(is_complete, group_views(view))):
-        is_open = at_step is not None or restarts.requested(view, Rehearsal) is not None
-        return replace(wait, is_steady=wait.is_steady and not is_open)
-    if len(staying) <= least:
-        reason = f"one replica must leave while {least} go on, but only {len(staying)} train"
+    min_replicas = run.quorum.min_replicas
+    rehearsal_step = restarts.appointment(view, newest, run.policy.rehearse_at_step)
+    request = restarts.due_rehearsal(view, newest, rehearsal_step, run.observed.step)
+    if request is None or len(staying) < _count_complete_groups(view):
+        is_pending = rehearsal_step is not None or restarts.requested(view, Rehearsal) is not None
+        return replace(wait, is_steady=wait.is_steady and not is_pending)
+    if len(staying) <= min_replicas:
+        reason = f"one replica must leave while {min_replicas} go on, but only {len(staying)} train"
         return Wait(reason=wait.reason, record=request.declined(reason))
-    why = f"a rehearsal ({request.reason})"
+
+    description = f"a rehearsal ({request.reason})"
     group = staying[-1]
-    return Wait(reason=why, leave=LeaveRequest(generation=newest.generations[group], group=group, rehearsal=why))
+    return Wait(
+        reason=description, leave=LeaveRequest(generation=newest.generations[group], group=group, rehearsal=description)
+    )
 
 
 def _of_group(run: _Run, group: int, taken: frozenset[str]) -> Decision:
-    own = group_view(run.view, group)
+    view = group_view(run.view, group)
     epoch = run.view.get(Epoch)
-    steady: list[Wait] = own.derived("steady", list)  # so a large run decides only for the groups that have news
-    if steady:
-        return steady[0]
+    cached: list[Wait] = view.derived("steady", list)  # so a large run decides only for the groups that have news
+    if cached:
+        return cached[0]
+
     rules = replace(run.of(group), taken=taken)
-    newest = _head(own)
-    if have_all(own, Done):
-        if have_all(own, Stepped) or epoch is None or epoch.is_last:
+    newest = _head(view)
+    if have_all(view, Done):
+        if have_all(view, Stepped) or epoch is None or epoch.is_last:
             return Wait(reason=f"replica {group} has ended the program")
         return rules.start_again("it took the training for complete, but the others start again")
-    if (asked := own.get(LeaveRequest, newest.generation, group)) is not None and not rules.is_member:
-        why = asked.rehearsal or "it has left the training, and its node stays after all"
-        return rules.start_again(why, is_rehearsal=bool(asked.rehearsal))
-    decision = recover(rules, newest, frozenset(own.by_node(Done, newest.generation)))
-    if isinstance(decision, Wait) and decision.is_steady and not was_asked(own):
-        steady.append(decision)
+    leave_request = view.get(LeaveRequest, newest.generation, group)
+    if leave_request is not None and not rules.is_member:
+        reason = leave_request.rehearsal or "it has left the training, and its node stays after all"
+        return rules.start_again(reason, is_rehearsal=bool(leave_request.rehearsal))
+
+    decision = recover(rules, newest, frozenset(view.by_node(Done, newest.generation)))
+    if isinstance(decision, Wait) and decision.is_steady and not was_asked(view):
+        cached.append(decision)
     return decision
 
 
 def _given_up(own: View, stop: Plan) -> Plan:
     """Return the part that ends the node at fault, or all of this group, with the reason and the code of ``stop``."""
     newest = _head(own)
-    named = [n for n in newest.active if stop.cause is not None and n.node_id and n.node_id == stop.cause.node_id]
-    reason = stop.reason.partition("; the state of step")[0]
-    ending = tuple(Vacancy(n, reason, hard=True, dismissed=True) for n in named or newest.active if n.node_id)
-    plan = _vacated(own, newest, calm_case(newest, 0, None, []), ending)
+    nodes = [n for n in newest.active if n.node_id]
+    faulty = [n for n in nodes if stop.cause is not None and n.node_id == stop.cause.node_id]
+    if faulty:
+        nodes = faulty
+
+    reason, _, _ = stop.reason.partition("; the state of step")
+    dismissals = tuple(Vacancy(n, reason, hard=True, dismissed=True) for n in nodes)
+    plan = _vacated(own, newest, calm_case(newest, 0, None, []), dismissals)
     return replace(plan, failure_class=stop.failure_class, cause=stop.cause, exit_code=stop.exit_code)

@@ -32,10 +32,10 @@ def refusal(facts: Facts, newest: Plan, case: Case) -> str:
     if not is_counted(facts, newest, case) or (newest.restarts_without_state or 0) < limit:
         return ""
     if case.cause is None:
-        what = case.vacancies[0].reason
+        trigger = case.vacancies[0].reason
     else:
-        what = case.cause.headline()
+        trigger = case.cause.headline()
     return (
-        f"{what}; the run ends, because there is no snapshot to continue from and a restart would run the program from "
-        f"its beginning. To allow that, raise torchrun's --max-restarts (now {limit}) or set PET_MAX_RESTARTS"
+        f"{trigger}; the run ends, because there is no snapshot to continue from and a restart would run the program "
+        f"from its beginning. To allow that, raise torchrun's --max-restarts (now {limit}) or set PET_MAX_RESTARTS"
     )

@@ -44,8 +44,11 @@ def requested(view: View, kind: type[Request]) -> Request | None:
 
 def why_declined(view: View, request: Rehearsal | Rollback) -> str | None:
     """Return the reason with which this request was declined, None if it was not."""
-    declined = view.get(type(request.declined("")), request.number)
-    return declined.reason if declined is not None else None
+    record_type = type(request.declined(""))
+    declined = view.get(record_type, request.number)
+    if declined is None:
+        return None
+    return declined.reason
 
 
 def obstacle_to_pause(view: View, newest: Plan, kept: Checkpointing) -> str:
@@ -61,11 +64,14 @@ def obstacle_to_pause(view: View, newest: Plan, kept: Checkpointing) -> str:
 
 def paused_state(facts: Facts, newest: Plan, active: tuple[ActiveNode, ...], why: str) -> Resume | Wait | str:
     """Return the state of the step at which all workers are paused, a ``Wait`` for it, or why it will not come."""
-    if moving := pausing.moving(facts.view, newest):
-        late = f"the workers of {some_names(moving)} did not stop at a step with their state saved in time"
-        return facts.wait_for_pause(newest, why) or late
-    if waits := facts.wait_for_holdings(facts.observed.silent - {n.node_id for n in newest.active}):
-        return replace(waits, pause=True)
+    if unpaused := pausing.moving(facts.view, newest):
+        if wait := facts.wait_for_pause(newest, why):
+            return wait
+        return f"the workers of {some_names(unpaused)} did not stop at a step with their state saved in time"
+    silent_standbys = facts.observed.silent - {n.node_id for n in newest.active}
+    if wait := facts.wait_for_holdings(silent_standbys):
+        return replace(wait, pause=True)
+
     step = pausing.target(facts.view, newest)
     state = facts.resume(newest, active)
     if state is None or state.step != step:
@@ -101,8 +107,9 @@ def appointment(view: View, newest: Plan, at_step: int | None) -> int | None:
     """
     if at_step is None or newest.recovery_step >= at_step or view.get(Declined, BY_POLICY) is not None:
         return None
-    is_past = any(max(plan.steps_made, plan.recovery_step) >= at_step for plan in view.plans_after(0))
-    return None if is_past else at_step
+    if any(max(plan.steps_made, plan.recovery_step) >= at_step for plan in view.plans_after(0)):
+        return None
+    return at_step
 
 
 def due_rehearsal(view: View, newest: Plan, at_step: int | None, step: int) -> Rehearsal | None:
@@ -120,16 +127,18 @@ def due_rehearsal(view: View, newest: Plan, at_step: int | None, step: int) -> R
 
 def rehearse(facts: Facts, newest: Plan, request: Rehearsal) -> Decision:
     """Restart the workers at the step that all of them have saved, a few steps after it, or decline."""
-    why = f"a rehearsal ({request.reason})"
-    obstacle = obstacle_to_pause(facts.view, newest, facts.checkpointing)
-    found = obstacle or paused_state(facts, newest, newest.active, why)
-    if isinstance(found, str):
-        return decline(facts, newest, request, found)
-    if isinstance(found, Wait):
-        return replace(found, beyond=pausing.REHEARSED_STEPS)
-    plan = calm_plan(facts, newest, newest.active, found, why)
-    plan = replace(plan, rehearsal=True, steps_made=found.step + pausing.REHEARSED_STEPS)
-    return commit(request, plan, found)
+    if problem := obstacle_to_pause(facts.view, newest, facts.checkpointing):
+        return decline(facts, newest, request, problem)
+
+    reason = f"a rehearsal ({request.reason})"
+    pause_result = paused_state(facts, newest, newest.active, reason)
+    if isinstance(pause_result, str):
+        return decline(facts, newest, request, pause_result)
+    if isinstance(pause_result, Wait):
+        return replace(pause_result, beyond=pausing.REHEARSED_STEPS)
+    plan = calm_plan(facts, newest, newest.active, pause_result, reason)
+    plan = replace(plan, rehearsal=True, steps_made=pause_result.step + pausing.REHEARSED_STEPS)
+    return commit(request, plan, pause_result)
 
 
 # -- rollbacks ---------------------------------------------------------------------------------------------------------
@@ -139,37 +148,41 @@ def roll_back(facts: Facts, newest: Plan, request: Rollback) -> Decision:
     """Restart the workers at the step that the operator asks for, or decline."""
     view = facts.view
     observed = facts.observed
-    why = f"a rollback to step {request.step} ({request.reason})"
+    reason = f"a rollback to step {request.step} ({request.reason})"
     if problem := obstacle_to_rollback(view, newest, facts.checkpointing):
         return decline(facts, newest, request, problem)
-    if waits := facts.wait_for_holdings(observed.silent - {n.node_id for n in newest.active}):
-        return waits
-    known = facts.known
-    now = facts.resume(newest, newest.active)
+    silent_standbys = observed.silent - {n.node_id for n in newest.active}
+    if wait := facts.wait_for_holdings(silent_standbys):
+        return wait
+
+    reports = facts.known
+    latest = facts.resume(newest, newest.active)
     reshards = facts.reshards(newest)
-    found = _states(newest, known)
+    problems = _states(newest, reports)
     # Of a step that was made twice, the later one counts.
-    key = max((k for k, problem in found.items() if k.step == request.step and not problem), default=None)
-    state = key and resume(
-        view, facts.config, newest, newest.active, known, trusted=key, reshards=reshards, is_wanted=True
-    )
-    if key is None or now is None or not state or (state.step, state.from_origin) != key:
-        if (known.is_partial or known.stock.unlisted) and not observed.files_overdue:
-            return Wait(reason=f"{why}; waiting to learn which steps are in files", for_state=True, freeze=True)
-        return decline(facts, newest, request, _refusal(found, request.step, known))
+    key = max((k for k, problem in problems.items() if k.step == request.step and not problem), default=None)
+    state = None
+    if key is not None:
+        state = resume(
+            view, facts.config, newest, newest.active, reports, trusted=key, reshards=reshards, is_wanted=True
+        )
+    if key is None or latest is None or state is None or (state.step, state.from_origin) != key:
+        if (reports.is_partial or reports.stock.unlisted) and not observed.files_overdue:
+            return Wait(reason=f"{reason}; waiting to learn which steps are in files", for_state=True, freeze=True)
+        return decline(facts, newest, request, _refusal(problems, request.step, reports))
+
     if request.skip:
-        stretch = (key.step + 1, key.step + request.skip)
-        newest = replace(newest, skipped=joined((*newest.skipped, stretch)))
-        why = f"{why}; {left_out((stretch,))}"
-    plan = calm_plan(facts, newest, newest.active, state, why)
-    made = max(facts.made(newest, None), now.step, key.step)
-    aside = now.newest
-    if aside in (None, key):
-        if now.from_origin > key.origin:
-            aside = (now.step, now.from_origin)
-        else:
-            aside = None
-    plan = replace(plan, rollback=True, steps_made=made, set_aside=aside)
+        step_range = (key.step + 1, key.step + request.skip)
+        newest = replace(newest, skipped=joined((*newest.skipped, step_range)))
+        reason = f"{reason}; {left_out((step_range,))}"
+    plan = calm_plan(facts, newest, newest.active, state, reason)
+    steps_made = max(facts.made(newest, None), latest.step, key.step)
+    set_aside = None
+    if latest.newest not in (None, key):
+        set_aside = latest.newest
+    elif latest.from_origin > key.origin:
+        set_aside = (latest.step, latest.from_origin)
+    plan = replace(plan, rollback=True, steps_made=steps_made, set_aside=set_aside)
     state = replace(state, words=f"resumes at step {key.step}, and abandons all later states{state.silence}")
     return commit(request, plan, state)
 
@@ -190,7 +203,7 @@ def obstacle_to_rollback(view: View, newest: Plan, kept: Checkpointing) -> str:
 
 def _obstacle_of(key: Key, newest: Plan, known: Known, history: int) -> str:
     copies = known.stock.copies[key]
-    if any(doubt.covers(key) for doubt in newest.doubts) or any(copy.is_banned for copy in copies):
+    if any(suspect_range.covers(key) for suspect_range in newest.doubts) or any(copy.is_banned for copy in copies):
         return "the run has abandoned it before"
     if all(copy.root != history for copy in copies):
         return "it is from another start of the training"
@@ -204,30 +217,37 @@ def _obstacle_of(key: Key, newest: Plan, known: Known, history: int) -> str:
 
 def _states(newest: Plan, known: Known) -> dict[Key, str]:
     """Return the reported keys, newest first, each with the reason why the run can not go back to it, or ""."""
-    stock = known.stock
-    keys = newest_first(stock.samples)
-    own = (key for key in keys if key.origin == newest.origin or key == (newest.recovery_step, newest.recovery_origin))
-    current = next(own, None)
+    index = known.stock
+    keys = newest_first(index.samples)
+    restored_key = (newest.recovery_step, newest.recovery_origin)
+    current = next((key for key in keys if key.origin == newest.origin or key == restored_key), None)
     # Without a state of this generation, only a restored one shows that the files are of this history.
-    current = current or next(iter(keys if newest.recovery_step else ()), None)
+    if current is None and newest.recovery_step:
+        current = next(iter(keys), None)
+
     if current is not None:
-        history = stock.copies[current][0].root
+        lineage = index.copies[current][0].root
     else:
-        history = newest.origin
-    return {key: _obstacle_of(key, newest, known, history) for key in keys}
+        lineage = newest.origin
+    return {key: _obstacle_of(key, newest, known, lineage) for key in keys}
 
 
 def _refusal(found: dict[Key, str], step: int, known: Known) -> str:
     """Return why the run does not go back to this step, with the steps to which it can."""
-    why = next((why or "not all ranks have it" for key, why in found.items() if key.step == step), "")
+    problem = next((problem for key, problem in found.items() if key.step == step), None)
+    if problem is None:
+        message = f"step {step} is not kept"
+    else:
+        problem = problem or "not all ranks have it"
+        message = f"step {step} can not be used, because {problem}"
+    if known.stock.unlisted:
+        node_id, error = next(iter(known.stock.unlisted.items()))
+        message += f"; {node_id} has not read the files ({error})"
+
     steps = sorted({key.step for key, problem in found.items() if not problem and key.step != step}, reverse=True)
+    if not steps:
+        return f"{message}; no other step is kept"
+    message += f"; kept are the steps {', '.join(map(str, steps[:_MAX_LISTED]))}"
     if len(steps) > _MAX_LISTED:
-        more = f" and {counted(len(steps) - _MAX_LISTED, 'older one')}"
-    else:
-        more = ""
-    if steps:
-        kept = f"kept are the steps {', '.join(map(str, steps[:_MAX_LISTED]))}{more}"
-    else:
-        kept = "no other step is kept"
-    unread = next((f"; {node} has not read the files ({text})" for node, text in known.stock.unlisted.items()), "")
-    return f"step {step} {f'can not be used, because {why}' if why else 'is not kept'}{unread}; {kept}"
+        message += f" and {counted(len(steps) - _MAX_LISTED, 'older one')}"
+    return message

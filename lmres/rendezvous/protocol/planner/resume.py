@@ -33,6 +33,8 @@ REPORT_MS = 10_000
 """How long a member that sends heartbeats may take to report what it holds."""
 FILES_MS = 60_000
 """How long a job waits at least to learn what is in the durable directory."""
+TRUST_NOTHING = (0, 0)
+"""A limit (step, origin) for trusted snapshots that excludes all of them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,12 +54,12 @@ class Checkpointing:
         """Return the settings of a policy. Without a policy, workers run without our parts and no state is captured."""
         if policy is None:
             return Checkpointing()
-        wanted = policy.checkpoint.enabled and policy.workers.resume != "none"
+        enabled = policy.checkpoint.enabled and policy.workers.resume != "none"
         return Checkpointing(
-            enabled=wanted,
+            enabled=enabled,
             replicas=policy.checkpoint.replicas,
             exact=policy.workers.resume == "exact" and policy.mode != "quorum",  # a replica needs no stored state
-            directory=policy.checkpoint.durable.directory if wanted else None,
+            directory=policy.checkpoint.durable.directory if enabled else None,
         )
 
 
@@ -97,7 +99,7 @@ class Resume:
 def valid_holdings(view: View, generation: int) -> tuple[Holdings, ...]:
     """Return the valid reports of the live vaults, sorted by node id."""
     live = ((stored.revision, h) for stored, h in view.under(Holdings) if view.is_live(h.node_id, h.incarnation))
-    fresh = (held for revision, held in live if _is_fresh(view, held, revision, generation))
+    fresh = (inventory for revision, inventory in live if _is_fresh(view, inventory, revision, generation))
     return view.derived(("valid holdings", generation), lambda: tuple(fresh))
 
 
@@ -107,8 +109,8 @@ def _is_fresh(view: View, held: Holdings, revision: int, generation: int) -> boo
 
 def unreported(view: View, but: frozenset[str] = frozenset()) -> tuple[str, ...]:
     """Return the live members, except those in ``but``, that have not reported yet what they hold."""
-    heard = {h.node_id for h in valid_holdings(view, view.generation)} | but
-    return tuple(sorted(m.node_id for m in view.keepers() if m.node_id not in heard))
+    accounted_for = {h.node_id for h in valid_holdings(view, view.generation)} | but
+    return tuple(sorted(m.node_id for m in view.keepers() if m.node_id not in accounted_for))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -129,49 +131,61 @@ class Known:
         A lost host usually leaves an incomplete step in memory, and the whole directory is slow to read. So a step
         counts only if other ranks have it in files, or if a node was told to end, because it writes its own ranks.
         """
-        is_read = any(not h.is_partial and not h.unlisted for h in self.held)
-        if not state.incomplete or is_read or not any(h.is_partial for h in self.held):
+        is_fully_listed = any(not h.is_partial and not h.unlisted for h in self.held)
+        if not state.incomplete or is_fully_listed or not any(h.is_partial for h in self.held):
             return None
-        told = {(notice.node_id, notice.incarnation) for _, notice in view.under(PreemptionNotice)}
-        if any((n.node_id, n.incarnation) in told for n in newest.active):
+        preempted = {(notice.node_id, notice.incarnation) for _, notice in view.under(PreemptionNotice)}
+        if any((n.node_id, n.incarnation) in preempted for n in newest.active):
             return state.incomplete[0]
-        in_files = (key for key in state.incomplete if any(c.place == "durable" for c in self.stock.copies[key]))
-        return next(in_files, None)
+        persisted = (key for key in state.incomplete if any(c.place == "durable" for c in self.stock.copies[key]))
+        return next(persisted, None)
 
     def newest_in_part(self) -> tuple[int, int] | None:
         """Return the newest state of which each vault with any state has a part. A silent one may have the rest."""
-        held = [found for h in self.held if (found := [c for c in h.copies if c.place == "memory" and c.finite])]
-        keys = [{copy.key for copy in copies} for copies in held]
-        return next((key for key in newest_first(held[0] if held else ()) if all(key in each for each in keys)), None)
+        vault_copies = []
+        for inventory in self.held:
+            copies = [copy for copy in inventory.copies if copy.place == "memory" and copy.finite]
+            if copies:
+                vault_copies.append(copies)
+        if not vault_copies:
+            return None
+
+        vault_keys = [{copy.key for copy in copies} for copies in vault_copies]
+        for key in newest_first(vault_copies[0]):
+            if all(key in keys for keys in vault_keys):
+                return key
+        return None
 
     @staticmethod
     def of(view: View) -> Known:
-        held = valid_holdings(view, view.generation)
-        return view.derived("known", lambda: Known(held=held, stock=Stock.of(held)))
+        inventories = valid_holdings(view, view.generation)
+        return view.derived("known", lambda: Known(held=inventories, stock=Stock.of(inventories)))
 
 
 def unknown(view: View, known: Known) -> dict[str, str]:
     """Return the live members that may have a state that is not in the reports, each with the reason."""
-    silent = dict.fromkeys(unreported(view), "has not reported its saved state")
-    found = silent | {node_id: f"has not read the files ({why})" for node_id, why in known.stock.unlisted.items()}
-    if not found and known.is_partial:
-        return {view.deciding_order()[0]: "has not read the files of all ranks"}
-    return found
+    reasons = dict.fromkeys(unreported(view), "has not reported its saved state")
+    for node_id, error in known.stock.unlisted.items():
+        reasons[node_id] = f"has not read the files ({error})"
+    if not reasons and known.is_partial:
+        first_decider = view.deciding_order()[0]
+        return {first_decider: "has not read the files of all ranks"}
+    return reasons
 
 
 def is_inherited(view: View, newest: Plan, made: int) -> bool:
     """Return whether this job began with a state of an earlier one and has made no step. ``made``: the newest step."""
-    first = view.get(Plan, 1)
-    if first is None or not newest.recovery_step or newest.recovery_origin >= first.origin:
+    first_plan = view.get(Plan, 1)
+    if first_plan is None or not newest.recovery_step or newest.recovery_origin >= first_plan.origin:
         return False
-    return max(made, newest.steps_made) <= first.recovery_step
+    return max(made, newest.steps_made) <= first_plan.recovery_step
 
 
 def newest_trusted(view: View, newest: Plan) -> tuple[int, int] | None:
     """Return the newest state that the evidence of this generation allows to restore. None: it allows any."""
     limits = [e.trusted for e in view.failures(newest.generation) if e.trusted is not None]
     # Agents of earlier releases report (0, 0) if they trust nothing, but a doubt never leads back to step 0.
-    return min((limit for limit in limits if limit[0]), default=None)
+    return min(((step, origin) for step, origin in limits if step), default=None)
 
 
 def doubts_of(newest: Plan | None, trusted: tuple[int, int] | None) -> tuple[Doubt, ...]:
@@ -180,10 +194,13 @@ def doubts_of(newest: Plan | None, trusted: tuple[int, int] | None) -> tuple[Dou
     They stay in later plans because files of them may still exist. ``trusted``: the newest state of this generation
     that may be restored.
     """
-    if newest is None or trusted is None:
-        return newest.doubts if newest is not None else ()
-    mine = Doubt(step=trusted[0], origin=trusted[1], until=newest.origin)
-    return (*(d for d in newest.doubts if (d.step, d.origin) < trusted), mine)
+    if newest is None:
+        return ()
+    if trusted is None:
+        return newest.doubts
+    step, origin = trusted
+    new_range = Doubt(step=step, origin=origin, until=newest.origin)
+    return (*(d for d in newest.doubts if (d.step, d.origin) < trusted), new_range)
 
 
 def resume(
@@ -207,15 +224,19 @@ def resume(
     doubts = doubts_of(newest, trusted)
     silent = unreported(view)
     last_origin = max((key.origin for key in known.stock.copies), default=0)
-    origin = 1 + max(last_origin, newest.origin if newest is not None else 0)
-    silence = f"; without a report from {some_names(silent)}" if silent else ""
+    if newest is not None:
+        last_origin = max(last_origin, newest.origin)
+    origin = last_origin + 1
+    unreported_note = f"; without a report from {some_names(silent)}" if silent else ""
     is_corrupt = any(traits_of(e.cause.failure_class).voids_state for e in view.failures(view.generation))
-    banned = frozenset((b.step, b.origin) for b in view.banned()) - {trusted if is_wanted else None}
+    banned = frozenset((b.step, b.origin) for b in view.banned())
+    if is_wanted:
+        banned -= {trusted}
 
     def pick(
         doubts: tuple[Doubt, ...], trusted: tuple[int, int] | None = None, banned: frozenset[tuple[int, int]] = banned
     ) -> RestoreChoice | NothingToRestore:
-        choice = partial(
+        choose_snapshot = partial(
             choose,
             known.stock,
             slots=slots,
@@ -225,76 +246,88 @@ def resume(
             trusted=trusted,
             doubts=doubts,
         )
-        found = choice(reshards=view.group is None)  # replicas heal each other, so they have one shape
-        if isinstance(found, RestoreChoice):
-            old = group_shape(found.topology)
-        else:
-            old = None
-        is_resized = old is not None and old.world_size != len(slots) * config.local_world_size
-        return choice() if is_resized and not reshards else found
+        choice = choose_snapshot(reshards=view.group is None)  # replicas heal each other, so they have one shape
+        if isinstance(choice, RestoreChoice) and not reshards:
+            shape = group_shape(choice.topology)
+            if shape is not None and shape.world_size != len(slots) * config.local_world_size:
+                return choose_snapshot()
+        return choice
 
-    found = pick(doubts, trusted)
-    best = pick(doubts, trusted, frozenset()) if banned else found
-    if isinstance(best, RestoreChoice):
-        newest_key = (best.step, best.origin)
-    else:
-        newest_key = None
-    knows_all = not silence and not known.is_partial
-    is_doubted = isinstance(found, NothingToRestore)
-    if newest is not None and isinstance(found, NothingToRestore) and doubts and trusted != (0, 0) and knows_all:
-        found, doubts = choose_despite(pick, newest.doubts, doubts) or (found, doubts)
-    elif newest is not None and isinstance(found, RestoreChoice) and trusted is None and is_corrupt:
-        found = replace(found, trust="unverified")
-    if isinstance(found, NothingToRestore):
+    choice = pick(doubts, trusted)
+    ignoring_bans = choice
+    if banned:
+        ignoring_bans = pick(doubts, trusted, banned=frozenset())
+    newest_key = None
+    if isinstance(ignoring_bans, RestoreChoice):
+        newest_key = (ignoring_bans.step, ignoring_bans.origin)
+
+    has_all_reports = not unreported_note and not known.is_partial
+    is_suspect = isinstance(choice, NothingToRestore)
+    if newest is not None:
+        if isinstance(choice, RestoreChoice):
+            if trusted is None and is_corrupt:
+                choice = replace(choice, trust="unverified")
+        elif doubts and trusted != TRUST_NOTHING and has_all_reports:
+            last_resort = choose_despite(pick, newest.doubts, doubts)
+            if last_resort is not None:
+                choice, doubts = last_resort
+
+    if isinstance(choice, NothingToRestore):
         source = {str(slot): "none" for slot in slots}
-        nothing = Resume(source=source, origin=origin, newest=newest_key, doubts=doubts, silence=silence)
-        return _explained(nothing, found, view, known.stock, is_asked=trusted == (0, 0))
+        empty_state = Resume(source=source, origin=origin, newest=newest_key, doubts=doubts, silence=unreported_note)
+        return _explained(empty_state, choice, view, known.stock, is_asked=trusted == TRUST_NOTHING)
     return Resume(
-        step=found.step,
-        from_origin=found.origin,
-        source={str(s): name for s, name in found.source.items()},
-        trust=found.trust,
+        step=choice.step,
+        from_origin=choice.origin,
+        source={str(s): name for s, name in choice.source.items()},
+        trust=choice.trust,
         origin=origin,
-        words=f"resumes at {found.reason}{silence}",
-        newest=newest_key or (found.step, found.origin),
+        words=f"resumes at {choice.reason}{unreported_note}",
+        newest=newest_key or (choice.step, choice.origin),
         doubts=doubts,
-        holders={str(s): nodes for s, nodes in found.holders.items()},
-        incomplete=found.incomplete,
-        topology=found.topology,
-        is_finished=any(copy.is_finished for copy in known.stock.copies[Key(found.step, found.origin)]),
-        is_doubted=is_doubted,
+        holders={str(s): nodes for s, nodes in choice.holders.items()},
+        incomplete=choice.incomplete,
+        topology=choice.topology,
+        is_finished=any(copy.is_finished for copy in known.stock.copies[Key(choice.step, choice.origin)]),
+        is_doubted=is_suspect,
     )
 
 
 def _explained(nothing: Resume, found: NothingToRestore, view: View, stock: Stock, *, is_asked: bool) -> Resume:
     """Say why no state is restored. If there was one, it counts as lost, unless none is trusted or that is asked."""
     newest = view.newest_plan()
-    silence = nothing.silence
+    unreported_note = nothing.silence
     was_complete = found.lost
     if newest is None and not found.refused:
         # A history with a single incomplete step is what a job leaves that was killed while it wrote its first one.
         # A rescue may leave more of them, so its steps do not count.
-        roots = [copies[0].root for copies in stock.copies.values() if not copies[0].is_rescued]
-        is_any_whole = any(copy.for_all for copies in stock.copies.values() for copy in copies)
-        was_complete = is_any_whole or (bool(stock.ever) and (not stock.copies or len(set(roots)) < len(roots)))
-    began_again = newest is not None and not newest.recovery_step and bool(stock.copies)
-    from_zero = is_asked or (began_again and all(any(d.covers(key) for d in nothing.doubts) for key in stock.copies))
-    was_there = not from_zero and (was_complete or (newest is not None and newest.recovery_step > 0))
+        lineages = [copies[0].root for copies in stock.copies.values() if not copies[0].is_rescued]
+        has_full_copy = any(copy.for_all for copies in stock.copies.values() for copy in copies)
+        has_several_steps = len(set(lineages)) < len(lineages)
+        was_complete = has_full_copy or (bool(stock.ever) and (not stock.copies or has_several_steps))
+
+    started_over = newest is not None and not newest.recovery_step and bool(stock.copies)
+    from_zero = is_asked
+    if started_over and not from_zero:
+        from_zero = all(any(suspect.covers(key) for suspect in nothing.doubts) for key in stock.copies)
+    is_lost = not from_zero and (was_complete or (newest is not None and newest.recovery_step > 0))
     refused = found.refused and not from_zero
-    why = found.reason
-    if was_there and not was_complete:
-        why = f"no node has a copy of the state any more ({why})"
+
+    reason = found.reason
+    if is_lost and not was_complete:
+        reason = f"no node has a copy of the state any more ({reason})"
     if refused:
-        words = f"{why}{silence}; start with the old shape"
-    elif not was_there:
-        words = f"begins at step 0: {why}{silence}"
+        description = f"{reason}{unreported_note}; start with the old shape"
+    elif not is_lost:
+        description = f"begins at step 0: {reason}{unreported_note}"
     elif stock.has_files:
-        words = f"{why}{silence}"
-    elif aside := _given_up(view, newest):
-        words = f"no state is left since that of step {aside[0]} was set aside in files{silence}"
+        description = f"{reason}{unreported_note}"
+    elif set_aside := _given_up(view, newest):
+        step, _ = set_aside
+        description = f"no state is left since that of step {step} was set aside in files{unreported_note}"
     else:
-        words = f"{why}{silence}; checkpoint.durable.directory would have kept states on disk"
-    return replace(nothing, words=words, lost=was_there or refused, refused=refused, incomplete=found.incomplete)
+        description = f"{reason}{unreported_note}; checkpoint.durable.directory would have kept states on disk"
+    return replace(nothing, words=description, lost=is_lost or refused, refused=refused, incomplete=found.incomplete)
 
 
 def _given_up(view: View, plan: Plan | None) -> tuple[int, int] | None:

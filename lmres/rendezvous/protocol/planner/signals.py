@@ -18,18 +18,23 @@ from lmres.rendezvous.protocol.view import View
 def deliver(facts: Facts, newest: Plan) -> Wait | None:
     """Return a ``Wait`` for the pause, and then one with ``Delivery``. None: no signal waits, or a plan is coming."""
     view = facts.view
-    waiting = [
-        (stored.revision, each)
-        for stored, each in view.under(Signalled)
-        if not is_delivered(view, each) and each.generation in view.in_force and view.leaving(each.node_id) is None
-    ]
-    if not waiting or any(own.has_failed() for own in group_views(view)):
+    pending = []
+    for stored, signalled in view.under(Signalled):
+        if is_delivered(view, signalled):
+            continue
+        if signalled.generation in view.in_force and view.leaving(signalled.node_id) is None:
+            pending.append((stored.revision, signalled))
+    if not pending or any(group.has_failed() for group in group_views(view)):
         return None
-    revision, last = max(waiting, key=lambda pair: pair[0])
-    why = f"a worker of {last.node_id} has received {last.name}"
+
+    revision, latest = max(pending, key=lambda revision_and_record: revision_and_record[0])
+    reason = f"a worker of {latest.node_id} has received {latest.name}"
     pause = facts.checkpointing.enabled and pausing.is_possible(view, newest)
-    moving = facts.wait_for_pause(newest, why) if pause else None
-    return moving or Wait(reason=why, pause=pause, record=Delivery(revision=revision))
+    if pause:
+        wait = facts.wait_for_pause(newest, reason)
+        if wait is not None:
+            return wait
+    return Wait(reason=reason, pause=pause, record=Delivery(revision=revision))
 
 
 def is_delivered(view: View, signalled: Signalled) -> bool:

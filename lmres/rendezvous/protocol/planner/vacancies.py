@@ -65,9 +65,16 @@ class SlotChanges:
     def nodes_after(self, newest: Plan) -> tuple[ActiveNode, ...]:
         """Return the active nodes of the next plan. If a slot stays empty, only a replica keeps its numbers."""
         empty = {v.node.slot for v in (*self.empty, *self.undone)}
-        nodes = [empty_slot(n.slot) if n.slot in empty else n for n in newest.active]
-        nodes = [n for n in nodes if n.slot not in empty or newest.group is not None]
-        nodes = [active_node(n.slot, self.chosen[n.slot]) if n.slot in self.chosen else n for n in nodes]
+        nodes = []
+        for node in newest.active:
+            if node.slot in empty and newest.group is None:
+                continue
+            if node.slot in self.chosen:
+                nodes.append(active_node(node.slot, self.chosen[node.slot]))
+            elif node.slot in empty:
+                nodes.append(empty_slot(node.slot))
+            else:
+                nodes.append(node)
         return tuple(replace(node, slot=slot) for slot, node in enumerate(nodes))
 
 
@@ -87,17 +94,19 @@ def merged(found: Iterable[Vacancy]) -> list[Vacancy]:
     """
     slots: dict[int, Vacancy] = {}
     for vacancy in found:
-        other = slots.get(vacancy.node.slot, vacancy)
-        first, second = (vacancy, other) if vacancy.hard and not other.hard else (other, vacancy)
-        quarantines = [each for each in (first, second) if each.quarantine]
+        first = slots.get(vacancy.node.slot, vacancy)
+        second = vacancy
+        if second.hard and not first.hard:
+            first, second = second, first
+        quarantines = [v for v in (first, second) if v.quarantine]
         slots[vacancy.node.slot] = replace(
             first,
-            is_reserve=bool(quarantines) and all(each.is_reserve for each in quarantines),
+            is_reserve=bool(quarantines) and all(v.is_reserve for v in quarantines),
             is_leaving=first.is_leaving or second.is_leaving,
             quarantine=first.quarantine or second.quarantine,
             dismissed=first.dismissed or second.dismissed,
             since_revision=max(first.since_revision, second.since_revision),
-            cause=first.cause if first.cause is not None else second.cause,
+            cause=first.cause or second.cause,
         )
     return list(slots.values())
 
@@ -107,34 +116,43 @@ def missing(view: View, newest: Plan, witnesses: list[blame.FaultWitness]) -> li
     unfit = {w.cause.node_id: w.cause for w in witnesses if not w.fit}
     replaced = to_be_replaced(view, newest)
     slots = {n.node_id: n.slot for n in newest.active}
-    found = []
+
     # If it is not known which of two is wrong, a standby takes the higher slot. Its node is not quarantined.
-    undecided = (e.cause for e in view.evidence(newest.generation) if e.evict and not e.attributed)
-    suspects = ({s.node_id for s in cause.suspects} & slots.keys() for cause in undecided)
-    swapped = {max(nodes, key=slots.__getitem__) for nodes in suspects if len(nodes) > 1}
+    swapped = set()
+    for evidence in view.evidence(newest.generation):
+        if evidence.evict and not evidence.attributed:
+            suspects = {suspect.node_id for suspect in evidence.cause.suspects} & slots.keys()
+            if len(suspects) > 1:
+                swapped.add(max(suspects, key=slots.__getitem__))
+
+    vacant = []
     for node in newest.active:
         name = node.node_id
         hold = view.hold(node.node_id)
         if not name:
             reason = f"slot {newest.first_slot + node.slot} is empty"
-            found.append(Vacancy(node, reason, hard=True, failure_class=newest.failure_class))
+            vacant.append(Vacancy(node, reason, hard=True, failure_class=newest.failure_class))
         elif (lost := blame.gone_witness(view, node)) is not None:
             reason = f"{name} is gone ({unfit.get(name, lost.cause).detail})"
-            found.append(Vacancy(node, reason, hard=True, quarantine=name in unfit, since_revision=lost.revision))
+            vacant.append(Vacancy(node, reason, hard=True, quarantine=name in unfit, since_revision=lost.revision))
         elif name in unfit:
-            found.append(Vacancy(node, f"{name} is unfit ({unfit[name].detail})", hard=True, quarantine=True))
+            vacant.append(Vacancy(node, f"{name} is unfit ({unfit[name].detail})", hard=True, quarantine=True))
         elif hold is not None and hold.kind == "drain":
-            found.append(Vacancy(node, f"{name} is drained by the operator ({hold.reason})", quarantine=True))
+            vacant.append(Vacancy(node, f"{name} is drained by the operator ({hold.reason})", quarantine=True))
         elif (notice := view.leaving(name)) is not None:
-            found.append(Vacancy(node, f"{name} was told to end ({notice.reason})", is_leaving=True))
-        elif (why := view.unfit_reason(name)) is not None:
-            found.append(Vacancy(node, f"{name} is unhealthy ({why})", quarantine=True, failure_class="node_unhealthy"))
+            vacant.append(Vacancy(node, f"{name} was told to end ({notice.reason})", is_leaving=True))
+        elif (problem := view.unfit_reason(name)) is not None:
+            vacant.append(
+                Vacancy(node, f"{name} is unhealthy ({problem})", quarantine=True, failure_class="node_unhealthy")
+            )
         elif (cause := replaced.get(name)) is not None:
             reason = f"{name} is replaced ({cause.headline()})"
-            found.append(Vacancy(node, reason, quarantine=True, failure_class=cause.failure_class, cause=cause))
+            vacant.append(Vacancy(node, reason, quarantine=True, failure_class=cause.failure_class, cause=cause))
         elif name in swapped:
-            found.append(Vacancy(node, "to find out which of two replicas is wrong", failure_class="silent_corruption"))
-    return found
+            vacant.append(
+                Vacancy(node, "to find out which of two replicas is wrong", failure_class="silent_corruption")
+            )
+    return vacant
 
 
 def to_be_replaced(view: View, newest: Plan) -> dict[str, Cause]:
@@ -157,19 +175,23 @@ def struck(
 
 def struck_out(node: ActiveNode, strikes: tuple[Strike, ...], policy: Recovery) -> list[Vacancy]:
     """Return a vacancy if the node has too many strikes."""
-    own = [strike for strike in strikes if strike.node_id == node.node_id]
-    if len(own) < policy.node_strikes:
+    node_strikes = [strike for strike in strikes if strike.node_id == node.node_id]
+    if len(node_strikes) < policy.node_strikes:
         return []
-    reason = f"{node.node_id} has had {len(own)} {_FAULTS} (recovery.node_strikes is {policy.node_strikes})"
-    is_reserve = policy.quarantined == "park" and not any(strike.is_hardware for strike in own)
+    reason = f"{node.node_id} has had {len(node_strikes)} {_FAULTS} (recovery.node_strikes is {policy.node_strikes})"
+    is_reserve = policy.quarantined == "park" and not any(strike.is_hardware for strike in node_strikes)
     return [Vacancy(node, reason, quarantine=True, is_reserve=is_reserve)]
 
 
 def without_cleared(newest: Plan) -> Plan:
     """Return the newest plan without the quarantine for its cause, which has turned out to be the program's."""
-    cleared = (newest.cause and newest.cause.node_id, newest.generation)
-    held = tuple(q for q in newest.quarantined if (q.node_id, q.generation) != cleared or _FAULTS not in q.reason)
-    return replace(newest, quarantined=held)
+    if newest.cause is None:
+        return newest
+    cleared = (newest.cause.node_id, newest.generation)
+    quarantined = tuple(
+        q for q in newest.quarantined if (q.node_id, q.generation) != cleared or _FAULTS not in q.reason
+    )
+    return replace(newest, quarantined=quarantined)
 
 
 def assign(
@@ -191,30 +213,43 @@ def assign(
     """
     ordered = sorted(vacancies, key=lambda v: (not v.hard, v.node.slot))
     free = [m for m in candidates(view) if m.node_id not in taken]
-    odd = differences(run or view) if ordered and free else {}
-    alike = {m.node_id for m in free if m.node_id not in odd and m.node_id not in silent}
-    fit = {m.node_id: m for m in free if m.node_id not in odd or len(alike) < len(ordered)}
-    chosen = {v.node.slot: fit[v.node.node_id] for v in ordered if v.node.node_id in fit and not v.quarantine}
+    mismatched = {}
+    if ordered and free:
+        mismatched = differences(run or view)
+    preferred = {m.node_id for m in free if m.node_id not in mismatched and m.node_id not in silent}
+    eligible = {m.node_id: m for m in free if m.node_id not in mismatched or len(preferred) < len(ordered)}
+    chosen = {v.node.slot: eligible[v.node.node_id] for v in ordered if v.node.node_id in eligible and not v.quarantine}
+
     # A domain has failed if several of its nodes are vacated, silent, or were quarantined by the newest plan.
-    troubled = {*silent, *(v.node.node_id for v in ordered if v.node.node_id)}
-    troubled |= {q.node_id for q in newest.quarantined if q.generation == newest.generation}
-    failed = {domain for domain, count in Counter(_domain(view, n) for n in troubled).items() if count > 1}
+    affected = {*silent, *(v.node.node_id for v in ordered if v.node.node_id)}
+    affected |= {q.node_id for q in newest.quarantined if q.generation == newest.generation}
+    affected_by_domain = Counter(_domain(view, node_id) for node_id in affected)
+    failed_domains = {domain for domain, count in affected_by_domain.items() if count > 1}
+
     active = {n.node_id for n in newest.active}
-    pool = ordering.in_order([m for m in fit.values() if m.node_id not in active])
-    pool.sort(key=lambda m: (m.node_id in silent, m.node_id in odd, m.failure_domain in failed))
-    for is_hard, is_near in ((True, True), (True, False), (False, True), (False, False)):
-        for vacancy in (v for v in ordered if v.hard == is_hard and v.node.slot not in chosen):
+    pool = ordering.in_order([m for m in eligible.values() if m.node_id not in active])
+    pool.sort(key=lambda m: (m.node_id in silent, m.node_id in mismatched, m.failure_domain in failed_domains))
+    for is_hard in (True, False):
+        batch = [v for v in ordered if v.hard == is_hard]
+        for vacancy in batch:
             domain = _domain(view, vacancy.node.node_id)
-            near = (m for m in pool if m.node_id in alike and m.failure_domain == domain and domain not in failed)
-            if (member := next(near if is_near else iter(pool), None)) is not None:
-                pool.remove(member)
-                chosen[vacancy.node.slot] = member
-    needy = [v for v in ordered if (v.hard or v.is_leaving) and v.node.slot not in chosen]
-    if needy:
+            if vacancy.node.slot in chosen or domain in failed_domains:
+                continue
+            neighbour = next((m for m in pool if m.node_id in preferred and m.failure_domain == domain), None)
+            if neighbour is not None:
+                pool.remove(neighbour)
+                chosen[vacancy.node.slot] = neighbour
+        for vacancy in batch:
+            if pool and vacancy.node.slot not in chosen:
+                chosen[vacancy.node.slot] = pool.pop(0)
+
+    urgent = [v for v in ordered if (v.hard or v.is_leaving) and v.node.slot not in chosen]
+    if urgent:
         last_resort = [m for m in reserves(view) if m.node_id not in taken]
         last_resort.sort(key=lambda m: m.node_id in silent)
-        for vacancy, reserve in zip(needy, last_resort, strict=False):
+        for vacancy, reserve in zip(urgent, last_resort, strict=False):
             chosen[vacancy.node.slot] = reserve
+
     unfilled = [v for v in ordered if v.node.slot not in chosen]
     return SlotChanges(
         chosen=chosen,
@@ -242,19 +277,18 @@ def spare_count(view: View) -> int:
 def _able(view: View, members: Iterable[Member]) -> list[Member]:
     """Return the members that are not unhealthy, accused of a fault, or about to end."""
     newest = view.newest_plan()
-    accused = to_be_replaced(view, newest) if newest is not None else {}
-    fit = (m for m in members if view.unfit_reason(m.node_id) is None and m.node_id not in accused)
-    return [m for m in fit if view.leaving(m.node_id) is None]
+    faulty = to_be_replaced(view, newest) if newest is not None else {}
+    healthy = (m for m in members if view.unfit_reason(m.node_id) is None and m.node_id not in faulty)
+    return [m for m in healthy if view.leaving(m.node_id) is None]
 
 
 def readmit_advice(view: View) -> str:
     """Return a clause that names the live nodes that an operator could readmit to fill a slot; empty without any."""
     newest = view.newest_plan()
+    excluded = set(view.reserve_ids())
     if newest is not None:
-        active = {node.node_id for node in newest.active}
-    else:
-        active = set()
-    excluded = active.union(view.reserve_ids())
+        excluded.update(node.node_id for node in newest.active)
+
     clauses = []
     for member in view.live_members():
         name = member.node_id
@@ -273,23 +307,30 @@ def differences(view: View) -> dict[str, tuple[str, ...]]:
     the nodes that took its snapshot count in place of the active ones.
     """
 
-    def compared() -> dict[str, tuple[str, ...]]:
-        known = {(e.node_id, e.incarnation): e.parts for _, e in view.under(Equipment)}
+    def compare() -> dict[str, tuple[str, ...]]:
         newest = view.newest_plan()
-        if newest is not None and newest.fallback.failures:
+        if newest is None:
+            return {}
+        if newest.fallback.failures:
             newest = plan_of_snapshot(view, newest) or newest
-        counts: dict[str, Counter[str]] = {}
-        for node in newest.active if newest is not None else ():
-            for name, value in known.get((node.node_id, node.incarnation), {}).items():
-                counts.setdefault(name, Counter())[value] += 1
-        usual = {name: each.most_common(1)[0][0] for name, each in sorted(counts.items())}
-        return {
-            life[0]: tuple(f"{name}: {parts[name]} instead of {usual[name]}" for name in names)
-            for life, parts in known.items()
-            if view.is_live(*life) and (names := [n for n in usual if parts.get(n, usual[n]) != usual[n]])
-        }
 
-    return view.derived("differences", compared)
+        fingerprints = {(record.node_id, record.incarnation): record.parts for _, record in view.under(Equipment)}
+        counts: dict[str, Counter[str]] = {}
+        for node in newest.active:
+            for name, value in fingerprints.get((node.node_id, node.incarnation), {}).items():
+                counts.setdefault(name, Counter())[value] += 1
+        majority = {name: max(votes, key=votes.__getitem__) for name, votes in sorted(counts.items())}
+
+        by_node = {}
+        for (node_id, incarnation), parts in fingerprints.items():
+            if not view.is_live(node_id, incarnation):
+                continue
+            differing = [name for name, expected in majority.items() if parts.get(name, expected) != expected]
+            if differing:
+                by_node[node_id] = tuple(f"{name}: {parts[name]} instead of {majority[name]}" for name in differing)
+        return by_node
+
+    return view.derived("differences", compare)
 
 
 def plan_of_snapshot(view: View, newest: Plan) -> Plan | None:
