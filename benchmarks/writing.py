@@ -33,7 +33,7 @@ import statistics
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import ExitStack
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -54,6 +54,7 @@ from lmres.adapters.capture.collect import Collector
 from lmres.adapters.capture.copy import Copier
 from lmres.adapters.capture.layout import plan_layout
 from lmres.drill.cluster import exit_on_signals, free_port, wait_until
+from lmres.gemini import vault_events
 from lmres.gemini.client.agent import SOCKET_NAME, Vault
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.files import layout
@@ -97,11 +98,12 @@ class LmresSaver:
         self._worker.reserve(shared_bytes=sizes.shared_bytes, own_bytes=2 * sizes.own_bytes)
         self.clean()
 
-    def _on_event(self, kind: str, fields: Mapping[str, Any]) -> None:
-        if kind == "durable":
-            self._ended.set_result(None)
-        elif kind in ("problem", "refused"):
-            self._ended.set_exception(RuntimeError(fields["reason"]))
+    def _on_event(self, event: vault_events.VaultEvent) -> None:
+        match event:
+            case vault_events.CheckpointWritten():
+                self._ended.set_result(None)
+            case vault_events.OperationFailed() | vault_events.NoMemoryForState():
+                self._ended.set_exception(RuntimeError(event.reason))
 
     def begin(self) -> Begun:
         self._step += 1

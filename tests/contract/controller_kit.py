@@ -9,6 +9,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+from lmres.gemini import vault_events
 from lmres.gemini.client.agent import SOCKET_NAME, Vault
 from lmres.gemini.client.worker import WorkerVault
 from lmres.policy.schema import Policy
@@ -32,11 +33,11 @@ class Agent:
     def __init__(self, folder: Path, policy: Policy | None = None) -> None:
         self.folder = folder
         folder.mkdir()
-        self.told: list[str] = []
+        self.told: list[type[vault_events.VaultEvent]] = []
         me: Any = SimpleNamespace(me=ME)
         self.safe = VaultController(
             context(policy=policy or Policy(), run_id=RUN, agent=me, state_dir=folder),
-            on_event=lambda kind, fields: self.told.append(kind),
+            on_event=lambda event: self.told.append(type(event)),
         )
         self.safe.start()
         until(lambda: self.safe._supervisor.vault, "the vault is there")
@@ -49,7 +50,7 @@ class Agent:
 
     def kill_vault(self) -> None:
         os.kill(self.pid(), signal.SIGKILL)
-        until(lambda: "gone" in self.told, "the agent hears of it")
+        until(lambda: vault_events.VaultUnavailable in self.told, "the agent hears of it")
 
     def begin(self, vault_plan: VaultPlan) -> WorkerVault:
         """A worker of the plan."""

@@ -6,6 +6,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
+from lmres.gemini import vault_events
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.files import layout
 from lmres.gemini.protocol.retention import Retention
@@ -26,9 +27,9 @@ def training(
 
 
 def saved(node: Node) -> str:
-    """Wait for the event ``saved`` and return its problem, or ""."""
-    told = until(lambda: node.told("saved"), f"{node.name} says what became of it")
-    return str(told[-1]["problem"])
+    """Wait for the event ``SaveFinished`` and return its problem, or ""."""
+    told = until(lambda: node.told(vault_events.SaveFinished), f"{node.name} says what became of it")
+    return told[-1].problem
 
 
 def on_disk(place: Path) -> list[tuple[int, int]]:
@@ -45,5 +46,8 @@ def writing(stack: ExitStack, folder: Path, files: Path, *, steps: int) -> tuple
     (node,), (worker,) = group.nodes, group.workers(1)
     for step in range(1, steps + 1):
         capture(worker, step, size=SIZE, topology="1 ranks as 1 nodes of 1")
-        until(lambda step=step: [e for e in node.told("durable") if e["step"] == step], f"step {step} is written")
+        until(
+            lambda step=step: [e for e in node.told(vault_events.CheckpointWritten) if e.step == step],
+            f"step {step} is written",
+        )
     return node, worker

@@ -8,6 +8,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from lmres.gemini import vault_events
 from lmres.gemini.vault.copy_rate import TURN_S, CopyRate
 from lmres.system import networks
 from tests.contract.slow_vault_kit import fixture_stack  # noqa: F401
@@ -74,7 +75,7 @@ def test_copies_take_their_own_network_if_both_hosts_have_it(
     (worker,) = group.workers(1, SIZE)
     stack.callback(worker.close)
     group.advance([worker], 1, SIZE)
-    assert served_at(group.nodes[0]) == {used} and not group.nodes[1].told("detour")
+    assert served_at(group.nodes[0]) == {used} and not group.nodes[1].told(vault_events.CopyNetworkFailed)
 
 
 def test_copies_and_restores_go_on_if_that_network_fails(stack: ExitStack, tmp_path: Path) -> None:
@@ -89,7 +90,10 @@ def test_copies_and_restores_go_on_if_that_network_fails(stack: ExitStack, tmp_p
     group.advance([worker], 1, SIZE)
     take_over(group, standby, 1)
     for node in (holder, standby):
-        assert "127.0.0.3" in until(lambda node=node: node.told("detour"), "the detour is reported")[0]["reason"]
+        assert (
+            "127.0.0.3"
+            in until(lambda node=node: node.told(vault_events.CopyNetworkFailed), "the detour is reported")[0].reason
+        )
 
 
 @pytest.mark.parametrize(

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from lmres.gemini import vault_events
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.files import layout
 from lmres.gemini.files.write import mark
@@ -82,9 +83,9 @@ def writing_node(stack: ExitStack, folder: Path, files: Path, **options: Any) ->
 def train(node: Node, worker: WorkerVault, *steps: int) -> None:
     """Capture these steps, and wait until each is in files."""
     for step in steps:
-        before = len(node.told("durable"))
+        before = len(node.told(vault_events.CheckpointWritten))
         capture(worker, step)
-        until(lambda before=before: len(node.told("durable")) > before, f"step {step} is written")
+        until(lambda before=before: len(node.told(vault_events.CheckpointWritten)) > before, f"step {step} is written")
 
 
 # -- listing
@@ -155,8 +156,8 @@ def test_a_vault_of_a_large_run_opens_only_the_files_that_it_needs(stack: ExitSt
     with unanswered(*(folder / layout.manifest_name(rank) for rank in range(8, 23))):
         assert node.vault.freeze(0, lists_all=False) == ()
         restore(node, 2, (), (10, 1), (23,))
-        until(lambda: node.told("restored"), "rank 23 is restored")
-        assert node.told("restored")[0]["source"] == "durable"
+        until(lambda: node.told(vault_events.SnapshotRestored), "rank 23 is restored")
+        assert node.told(vault_events.SnapshotRestored)[0].source == "durable"
         node.vault.freeze(2, lists_all=False)
         own = until(lambda: [c for c in node.vault.snapshots() if c.place == "durable"], "its own file is listed")
         assert [(copy.rank, copy.for_all) for copy in own] == [(23, False)]
@@ -256,7 +257,7 @@ def test_files_of_other_histories_are_not_touched_and_displace_none(stack: ExitS
     until(lambda: {key for key in keys(files) if key[1] == 3} == {(3, 3), (4, 3)}, "its own old steps are removed")
     node.vault.freeze(3)
     node.vault.save(SaveSnapshots(Key(4, 3), (0,)))
-    assert until(lambda: node.told("saved"), "it is saved")[0]["problem"] == ""
+    assert until(lambda: node.told(vault_events.SaveFinished), "it is saved")[0].problem == ""
     assert tree(files).items() >= before.items()
 
 
@@ -269,7 +270,7 @@ def test_a_history_is_pruned_across_jobs(stack: ExitStack, tmp_path: Path) -> No
             node.assign(job, 0)
         else:
             restore(node, job, copies, (job - 1, job - 1), (0,))
-            until(lambda node=node: node.told("restored"), "it is restored")
+            until(lambda node=node: node.told(vault_events.SnapshotRestored), "it is restored")
         train(node, node.reserving(0, job, SIZE), job)
         until(lambda: len(keys(files)) <= 2, "old steps are removed")
         node.close()
@@ -282,7 +283,7 @@ def test_steps_that_were_rolled_back_displace_none(stack: ExitStack, tmp_path: P
     node.assign(1, 0)
     train(node, node.reserving(0, 1, SIZE), 1, 20, 21)
     restore(node, 2, node.vault.freeze(1), (1, 1), (0,))
-    until(lambda: node.told("restored"), "it is restored")
+    until(lambda: node.told(vault_events.SnapshotRestored), "it is restored")
     worker = node.reserving(0, 2, SIZE)
     train(node, worker, 2, 3, 4)
     until(lambda: keys(files) == {(2, 2), (3, 2), (4, 2), (20, 1), (21, 1)}, "only step 1 is removed")
@@ -320,7 +321,7 @@ def test_a_new_job_continues_from_the_saved_step_and_from_a_banned_one_last(stac
         node = writing_node(stack, tmp_path / str(step), files)
         node.vault.freeze(0)
         node.vault.save(SaveSnapshots(Key(step, 1), (0,)))
-        assert until(lambda: node.told("saved"), "it is saved")[0]["problem"] == ""
+        assert until(lambda: node.told(vault_events.SaveFinished), "it is saved")[0].problem == ""
 
     assert next_job() == (705, 1)
     end_with(672)
@@ -342,7 +343,7 @@ def test_steps_that_are_set_aside_displace_none(stack: ExitStack, tmp_path: Path
     train(node, node.reserving(0, 1, SIZE), 1, 2, 3)
     mark(files, RUN, Key(3, 1), layout.SET_ASIDE)
     restore(node, 2, node.vault.freeze(1), (3, 1), (0,))
-    until(lambda: node.told("restored"), "it is restored")
+    until(lambda: node.told(vault_events.SnapshotRestored), "it is restored")
     train(node, node.reserving(0, 2, SIZE), 4, 5)
     until(lambda: keys(files) == {(2, 1), (3, 1), (4, 2), (5, 2)}, "only step 1 is removed")
 
@@ -371,7 +372,7 @@ def test_a_state_that_is_given_up_is_written_and_a_new_job_continues_from_it(
     agent = agent_of(stack, tmp_path, None if place == "none" else files)
     worker = stack.enter_context(closing_worker(agent, VaultPlan(plan=FIRST, slot=0, holdings={}, domains={})))
     capture(worker, 7)
-    until(lambda: "safe" in agent.told, "step 7 is safe")
+    until(lambda: vault_events.FirstSnapshotSafe in agent.told, "step 7 is safe")
     plan = replace(SECOND, recovery_step=0, recovery_origin=0, set_aside=(7, 1))
     scene = VaultPlan(plan=plan, slot=0, holdings={"n0": report(agent, 1)}, domains={})
     worker = stack.enter_context(closing_worker(agent, scene))
@@ -417,7 +418,7 @@ def test_copies_of_a_lost_host_are_set_aside_while_the_next_generation_begins(st
     worker = node.reserving(0, 2, SIZE)
     for step in (2, 3, 4):
         capture(worker, step)
-    assert until(lambda: node.told("set_aside"), "it is set aside")[0]["problem"] == ""
+    assert until(lambda: node.told(vault_events.SetAsideFinished), "it is set aside")[0].problem == ""
     assert [(copy.key, copy.rank) for copy in layout.scan(tmp_path / "files", RUN).copies] == [
         ((1, 1), 0),
         ((1, 1), 1),
@@ -435,8 +436,8 @@ def test_a_failure_to_set_aside_is_reported_and_captures_go_on(
     node.vault.set_aside(order(tmp_path / "files", *ranks, within_s=within_s))
     node.assign(2, 0)
     capture(node.reserving(0, 2, SIZE), 1)
-    (told,) = until(lambda: node.told("set_aside"), "the report")
-    assert why in told["problem"]
+    (told,) = until(lambda: node.told(vault_events.SetAsideFinished), "the report")
+    assert why in told.problem
 
 
 # -- values that are not finite
@@ -454,7 +455,10 @@ def test_the_last_finite_state_is_written_and_stays(stack: ExitStack, tmp_path: 
         for worker in workers:
             worker.report(StepNotFinite(step, layout="l"))
     for node in group.nodes:
-        until(lambda node=node: node.told("durable") and not node.status()["is_rescuing"], "step 7 is written")
+        until(
+            lambda node=node: node.told(vault_events.CheckpointWritten) and not node.status()["is_rescuing"],
+            "step 7 is written",
+        )
     assert {(copy.step, copy.place) for copy in group.freeze(1)[0]} == {(7, "memory"), (7, "durable")}
     assert layout.prune(files, RUN, {(100, 1)}).removed == ()
     assert [(copy.step, copy.rank) for copy in layout.scan(files, RUN).copies] == [(7, 0), (7, 1)]

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from lmres.errors import StateError, VaultError
+from lmres.gemini import vault_events
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.protocol.budget import memory_factor
 from lmres.gemini.protocol.inventory import Key
@@ -81,10 +82,10 @@ def test_a_paused_step_is_flushed_only_after_its_digests_and_its_copy(stack: Exi
             reached(owner, "digest")
             assert owner.safe_step() == 1 and not is_flushed(worker, 2)
         reached(holder, "link")
-        assert owner.safe_step() == 1 and not is_flushed(worker, 2) and not owner.told("saved")
+        assert owner.safe_step() == 1 and not is_flushed(worker, 2) and not owner.told(vault_events.SaveFinished)
     until(lambda: is_flushed(worker, 2), "the step is flushed")
     assert 2 in {copy.step for copy in holder.vault.snapshots()}
-    assert until(lambda: owner.told("saved"), "the step is saved")[0]["problem"] == ""
+    assert until(lambda: owner.told(vault_events.SaveFinished), "the step is saved")[0].problem == ""
 
 
 def test_a_copy_that_never_arrives_holds_up_a_pause_for_one_round_only(stack: ExitStack, tmp_path: Path) -> None:
@@ -104,7 +105,7 @@ def test_the_first_checkpoint_of_a_large_state_is_early_and_timed(stack: ExitSta
     with gate(node, "disk"):
         train(group, worker, 1)
         until(lambda: (node.status()["durable"]["write_s"] or 0) >= LONG_ROUND_S, "a write counts before its end")
-    until(lambda: node.told("durable"), "the step is written")
+    until(lambda: node.told(vault_events.CheckpointWritten), "the step is written")
     train(group, worker, 2, 3)
     found = node.status()["durable"]
     assert found["write_s"] >= LONG_ROUND_S and found["newest"] == [1, 1] and not found["writing"]
@@ -133,7 +134,10 @@ def test_copies_and_files_allocate_nothing_after_the_first_rounds(
     def allocated_after(*steps: int) -> list[int]:
         for step in steps:
             capture(worker, step, size=SIZE, own=step * 8192)  # the own part of a real program varies
-            until(lambda step=step: step in [e["step"] for e in group.nodes[0].told("durable")], f"files of {step}")
+            until(
+                lambda step=step: step in [e.step for e in group.nodes[0].told(vault_events.CheckpointWritten)],
+                f"files of {step}",
+            )
         return [node.status()["allocated_bytes"] for node in group.nodes]
 
     assert allocated_after(1, 2, 3) == allocated_after(4, 5, 6, 7)
@@ -148,7 +152,7 @@ def test_a_standby_restores_into_the_buffers_of_its_copies(stack: ExitStack, tmp
     owner.close()
     before = standby.status()["allocated_bytes"]
     restore(standby, 2, standby.vault.freeze(1), (2, 1), (0,))
-    until(lambda: standby.told("restored"), "the state is restored")
+    until(lambda: standby.told(vault_events.SnapshotRestored), "the state is restored")
     assert standby.status()["allocated_bytes"] - before < SIZE
     worker = standby.connect(0, 2)
     restored_whole(worker)
@@ -225,7 +229,12 @@ def test_a_restore_reports_progress_and_only_progress(stack: ExitStack, tmp_path
 def test_the_own_part_comes_first_if_the_worker_asks_for_that(stack: ExitStack, tmp_path: Path) -> None:
     node, begin = newcomer(stack, tmp_path, "shared")
     first = begin(2).await_restore(BOUND_S, own_first=True)
-    assert first is not None and first.rest is not None and not first.shared and not node.told("restored")
+    assert (
+        first is not None
+        and first.rest is not None
+        and not first.shared
+        and not node.told(vault_events.SnapshotRestored)
+    )
     whole = first.rest(partial((node.folder / "shared").unlink, missing_ok=True))  # called also without progress
     assert whole is not None and whole.rest is None and (whole.own, whole.bytes) == (first.own, first.bytes)
     check_whole(whole, 0)
@@ -255,7 +264,10 @@ def test_slow_writes_take_the_memory_that_the_formula_says(stack: ExitStack, tmp
             reached(node, "disk")
             train(group, worker, step + 1, step + 2)
             until(lambda: node.status()["allocated_bytes"] >= expected, "the write has its copy")
-        until(lambda step=step: [told for told in node.told("durable") if told["step"] == step], "the write ends")
+        until(
+            lambda step=step: [told for told in node.told(vault_events.CheckpointWritten) if told.step == step],
+            "the write ends",
+        )
     assert node.status()["allocated_bytes"] == expected
 
 

@@ -4,6 +4,7 @@ import itertools
 from contextlib import ExitStack
 from pathlib import Path
 
+from lmres.gemini import vault_events
 from lmres.gemini.protocol.retention import Retention
 from tests.contract.slow_vault_kit import (
     Replicas,
@@ -17,7 +18,10 @@ from tests.waiting import until
 def test_by_time_all_hosts_write_the_same_steps_with_one_shared_part(stack: ExitStack, tmp_path: Path) -> None:
     run = Replicas(stack, tmp_path, 2, durable_every=None, durable_every_s=0.2, retention=Retention(newest=99))
     steps = itertools.count(1)
-    until(lambda: run.train(next(steps)) or len(run.coordinator.told("durable")) >= 3, "three steps are written")
+    until(
+        lambda: run.train(next(steps)) or len(run.coordinator.told(vault_events.CheckpointWritten)) >= 3,
+        "three steps are written",
+    )
 
     def are_complete() -> bool:
         written = run.written()
@@ -48,7 +52,7 @@ def test_a_multiple_waits_for_a_busy_store_and_is_never_pruned(stack: ExitStack,
         run.train(step)
         run.until_in_files(step)
     until(lambda: sorted(run.written()) == [3, 10], "only the multiple and the newest step are left")
-    assert [event["step"] for event in run.coordinator.told("not_kept")] == [6, 9]
+    assert [event.step for event in run.coordinator.told(vault_events.CheckpointMissed)] == [6, 9]
 
 
 def test_a_step_is_written_on_time_although_no_snapshot_follows(stack: ExitStack, tmp_path: Path) -> None:

@@ -9,6 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from lmres.gemini import vault_events
 from lmres.gemini.files import layout
 from lmres.gemini.files.write import CHUNK_BYTES, write_snapshot
 from lmres.gemini.memory import Segment
@@ -39,7 +40,10 @@ def test_a_step_has_its_shared_part_once_and_counts_only_with_it(stack: ExitStac
         run.train(3, 4)
         for rank in (0, 1):  # both at the same time
             until((run.writer.folder / f"disk-reached-by-{rank}").exists, f"rank {rank} is being written")
-        until(lambda: len(run.coordinator.told("durable")) == 2, "the other host has written its ranks")
+        until(
+            lambda: len(run.coordinator.told(vault_events.CheckpointWritten)) == 2,
+            "the other host has written its ranks",
+        )
         run.train(5, 6, 7)
         assert run.in_files() == [2, 2]
         os.kill(run.writer.vault.pid, signal.SIGKILL)
@@ -58,16 +62,22 @@ def test_failures_give_one_message_and_leave_only_the_last_complete_step(stack: 
     with gate(run.writer, "full"), gate(run.group.nodes[1], "full"):
         for step in (4, 6, 8):
             run.train(step)
-            until(lambda step=step: run.coordinator.told("durable")[-1]["step"] == step, f"one host has written {step}")
+            until(
+                lambda step=step: run.coordinator.told(vault_events.CheckpointWritten)[-1].step == step,
+                f"one host has written {step}",
+            )
             run.train(step + 1)
             until(lambda: list(run.written()) == [2], f"what is left of step {step} is removed")
         assert run.in_files() == [2, 2, 2]
     run.train(10)
     run.until_in_files(10)
-    until(lambda: run.coordinator.told("files_back") and list(run.written()) == [10], "only the new step is left")
-    for kind in ("problem", "files_back"):
+    until(
+        lambda: run.coordinator.told(vault_events.CheckpointsResumed) and list(run.written()) == [10],
+        "only the new step is left",
+    )
+    for kind in (vault_events.OperationFailed, vault_events.CheckpointsResumed):
         assert [len(node.told(kind)) for node in run.group.nodes] == [1, 0, 0]
-    assert "No space left" in run.coordinator.told("problem")[0]["reason"]
+    assert "No space left" in run.coordinator.told(vault_events.OperationFailed)[0].reason
 
 
 def test_old_steps_that_may_not_be_removed_give_one_warning(
@@ -78,19 +88,19 @@ def test_old_steps_that_may_not_be_removed_give_one_warning(
         for step in (2, 4, 6, 8):
             run.train(step)
             run.until_in_files(step)
-        until(lambda: run.writer.told("not_removed"), "the refusal is told")
+        until(lambda: run.writer.told(vault_events.PruningFailed), "the refusal is told")
         assert list(run.written()) == [8, 6, 4, 2]
     run.train(10)
     until(lambda: list(run.written()) == [10], "the old steps are removed after all")
-    (told,) = run.writer.told("not_removed")
+    (told,) = run.writer.told(vault_events.PruningFailed)
     assert (
-        not run.coordinator.told("not_removed")
-        and not run.coordinator.told("problem")
-        and not run.writer.told("problem")
+        not run.coordinator.told(vault_events.PruningFailed)
+        and not run.coordinator.told(vault_events.OperationFailed)
+        and not run.writer.told(vault_events.OperationFailed)
     )
 
     reporter = Mock()
-    AgentReporter.vault_event(reporter, "not_removed", told)
+    AgentReporter.vault_event(reporter, told)
     (record,) = caplog.records
     assert record.levelname == "WARNING" and "Permission denied" in record.message and str(run.files) in record.message
     reporter._events.emit.assert_not_called()
@@ -109,15 +119,15 @@ def test_a_store_that_never_answers_stops_no_capture_and_no_recovery(
         train(group, worker, 1, 2)
         reached(node, "disk")
         train(group, worker, 3, 4, 5, 6, 7)
-        until(lambda: node.told("problem"), "the silence is reported")
+        until(lambda: node.told(vault_events.OperationFailed), "the silence is reported")
         worker.close()
         restore(node, 2, node.vault.freeze(1), (7, 1), (0,))
         worker = node.connect(0, 2)
         restored_whole(worker)
         worker.reserve(shared_bytes=SIZE, own_bytes=OWN)
         train(group, worker, 8, 9, 10)
-    until(lambda: node.told("files_back"), "files are written again")
-    assert len(node.told("problem")) == 1
+    until(lambda: node.told(vault_events.CheckpointsResumed), "files are written again")
+    assert len(node.told(vault_events.OperationFailed)) == 1
     keys = [copy.key for copy in layout.scan(tmp_path / "files", RUN).copies]
     assert keys == ([Key(10, 2)] if buffers < 3 else [Key(10, 2), Key(2, 1)])
 
@@ -129,8 +139,8 @@ def test_a_silent_write_that_no_capture_waits_for_is_not_given_up(stack: ExitSta
     (node,) = group.nodes
     with gate(node, "disk"):
         train(group, worker, 1)
-        until(lambda: node.told("problem"), "the silence is reported")
-    assert until(lambda: node.told("durable"), "the write ends")[0]["step"] == 1
+        until(lambda: node.told(vault_events.OperationFailed), "the silence is reported")
+    assert until(lambda: node.told(vault_events.CheckpointWritten), "the write ends")[0].step == 1
 
 
 def test_a_write_goes_on_from_a_copy_when_its_memory_is_reused(tmp_path: Path) -> None:
@@ -171,4 +181,4 @@ def test_a_slot_that_is_being_written_is_not_granted_after_a_restart(stack: Exit
         worker.reserve(shared_bytes=SIZE, own_bytes=OWN)
         train(group, worker, 1)
     train(group, worker, 2, 3)
-    assert not node.told("problem")
+    assert not node.told(vault_events.OperationFailed)

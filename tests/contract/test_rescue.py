@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from lmres.gemini import vault_events
 from lmres.gemini.files import layout
 from lmres.gemini.protocol.inventory import Copy, Doubt, Key
 from lmres.gemini.protocol.messages import Rescue
@@ -34,7 +35,7 @@ def rescued(node: Node, files: Path, *doubts: Doubt) -> tuple[Copy, ...]:
     node.vault.freeze(1)
     node.vault.set_aside(Rescue(str(files), doubts))
     until(lambda: not node.status()["is_rescuing"], "the end of the rescue")
-    assert {event["problem"] for event in node.told("set_aside")} == {""}
+    assert {event.problem for event in node.told(vault_events.SetAsideFinished)} == {""}
     return layout.scan(files, RUN).copies
 
 
@@ -63,4 +64,4 @@ def test_a_run_that_goes_on_does_not_wait_for_the_rescue(stack: ExitStack, tmp_p
         node.vault.set_aside(Rescue(str(files)))
         restore(node, 2, copies, Key(1, 1), (1,), world_size=3)
         assert restored_whole(node.connect(1, 2), alike=True).step == 1
-        assert not node.told("set_aside")
+        assert not node.told(vault_events.SetAsideFinished)

@@ -3,6 +3,7 @@
 from contextlib import ExitStack
 from pathlib import Path
 
+from lmres.gemini import vault_events
 from lmres.gemini.protocol.inventory import Key
 from lmres.gemini.protocol.messages import SaveSnapshots
 from tests.contract.disk_kit import small_disk
@@ -68,7 +69,7 @@ def test_on_a_full_disk_older_steps_are_removed_except_the_newest_complete_one(
     with small_disk(tmp_path, 11) as place:  # room for two steps of four MiB
         node, worker = writing(stack, tmp_path, place, steps=2)
         capture(worker, 3, size=SIZE)
-        until(lambda: node.told("problem"), "there is no room for a third one")
+        until(lambda: node.told(vault_events.OperationFailed), "there is no room for a third one")
         node.vault.freeze(1)
         node.vault.save(SaveSnapshots(Key(3, 1), (0,)))
         assert saved(node) == ""

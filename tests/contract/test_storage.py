@@ -19,6 +19,7 @@ import pytest
 from lmres.errors import DurableError, StateError, VaultError
 from lmres.export.directory import Directory
 from lmres.export.steps import verify
+from lmres.gemini import vault_events
 from lmres.gemini.files import layout, write
 from lmres.gemini.files.bucket import client, multipart, s3
 from lmres.gemini.files.bucket import storage as bucket
@@ -218,7 +219,9 @@ def test_a_bucket_that_fails_is_not_taken_for_a_lost_or_damaged_step(server: S3S
             return str(caught.value)
 
         assert "refuses access" in refusal(2, Doubt(step=10, origin=1, until=1))
-        vault_kit.until(lambda: any("abandoned" in told["reason"] for told in node.told("problem")), "a warning")
+        vault_kit.until(
+            lambda: any("abandoned" in told.reason for told in node.told(vault_events.OperationFailed)), "a warning"
+        )
         gate.is_refusing = False
         vault_kit.until(lambda: node.vault.freeze(2), "the vault has read the bucket")
         files = Directory(directory)

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from lmres.errors import VaultAway, VaultError
+from lmres.gemini import vault_events
 from lmres.gemini.client.agent import Vault
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.protocol.messages import VaultOptions, Withdraw
@@ -51,8 +52,8 @@ def test_a_new_worker_gets_the_last_snapshot_without_copying(node: Node) -> None
         assert (found.step, found.origin, found.source) == (5, 1, "local")
         assert found.shared.readonly
         assert found.own.readonly
-        until(lambda: node.told("restored"), "the agent gets the event")
-        assert node.told("restored")[0]["moved"] == 0
+        until(lambda: node.told(vault_events.SnapshotRestored), "the agent gets the event")
+        assert node.told(vault_events.SnapshotRestored)[0].moved == 0
         again.reserve(shared_bytes=SIZE, own_bytes=4096)
         capture(again, 6, size=SIZE)
         until(lambda: node.safe_step() == 6, "the next step is safe")
@@ -121,8 +122,8 @@ def test_a_refusal_for_lack_of_memory_has_the_numbers(stack: ExitStack, tmp_path
     node = node_of(stack, tmp_path, memory_limit_fraction=0.0001)
     node.assign(1, 0)
     worker = node.reserving(0, 1, 1 << 30)
-    until(lambda: node.told("refused"), "the agent gets the event")
-    reason = node.told("refused")[0]["reason"]
+    until(lambda: node.told(vault_events.NoMemoryForState), "the agent gets the event")
+    reason = node.told(vault_events.NoMemoryForState)[0].reason
     assert "2.00 GiB" in reason and "memory_limit_fraction 0.0001" in reason
     assert worker.poll_grant() is None, "training continues without protection"
     worker.close()
@@ -146,7 +147,7 @@ def test_a_lower_limit_frees_all_but_the_newest_snapshot(stack: ExitStack, tmp_p
     again = node.connect(0, 2)
     assert again.await_restore(BOUND_S) is not None
     again.reserve(shared_bytes=SIZE, own_bytes=4096)
-    until(lambda: node.told("refused"), "the agent is told that nothing more is kept")
+    until(lambda: node.told(vault_events.NoMemoryForState), "the agent is told that nothing more is kept")
     assert node.status()["memory_bytes"] < held / 3
     assert [copy.step for copy in node.vault.freeze(2)] == [3]
     assert again.poll_grant() is None, "training continues without protection"
@@ -214,7 +215,7 @@ def test_a_snapshot_with_a_flipped_byte_is_refused_with_a_reason(node: Node) -> 
     again = node.connect(0, 2)
     with pytest.raises(VaultError, match=r"step 1 .*rank 0.*digest"):
         again.await_restore(BOUND_S)
-    until(lambda: node.told("problem"), "the agent gets the event")
+    until(lambda: node.told(vault_events.OperationFailed), "the agent gets the event")
     assert node.vault.freeze(2) == ()
 
 
@@ -229,7 +230,7 @@ def test_a_dead_vault_is_noticed_at_once(node: Node) -> None:
         worker.await_restore(0.2)
     with pytest.raises(VaultError, match="gone"):
         until(lambda: node.status() and False, "the agent notices it")
-    until(lambda: node.told("gone"), "the agent gets the event")
+    until(lambda: node.told(vault_events.VaultDied), "the agent gets the event")
 
 
 def test_a_stopped_vault_does_not_block_a_worker(node: Node) -> None:

@@ -3,6 +3,7 @@
 from contextlib import closing
 from pathlib import Path
 
+from lmres.gemini import vault_events
 from lmres.gemini.client.source import StepHold
 from lmres.gemini.files import layout
 from lmres.gemini.protocol.inventory import Doubt, Key, newest_first
@@ -21,10 +22,10 @@ def test_a_new_job_would_take_the_step_that_only_memory_had_and_not_the_abandone
             until(lambda: node.safe_step() == 1, "step 1 is safe")
             with StepHold(node.peer, 1, run_id=RUN, secret=None):
                 capture(worker, 2)
-                until(lambda: node.told("durable"), "step 2 is in files")
+                until(lambda: node.told(vault_events.CheckpointWritten), "step 2 is in files")
                 copies = node.vault.freeze(1)
         doubts = (Doubt(step=1, origin=1, until=1),)
         node.vault.prepare(Prepare(generation=2, step=1, origin=1, ranks=(0,), manifests=copies, abandoned=doubts))
         node.assign(2, 0, safe=(1, 1))
         until(lambda: newest_first(layout.scan(directory, RUN).copies) == [Key(1, 1), Key(2, 1)], "step 1 comes first")
-        assert node.told("problem") == []
+        assert node.told(vault_events.OperationFailed) == []

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from lmres.gemini import vault_events
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.memory import digest_of
 from lmres.gemini.protocol.budget import memory_factor
@@ -186,7 +187,9 @@ def test_twice_the_distinct_state_and_twice_the_copies_protect_a_host(hosts_of, 
     hosts.train(9, 11)
     hosts.holds(parts)
     assert [found["held"] for found in hosts.status("copies")] == [2, 2]
-    assert not any(node.told("refused") or node.told("corruption") for node in hosts.nodes)
+    assert not any(
+        node.told(vault_events.NoMemoryForState) or node.told(vault_events.CorruptionFound) for node in hosts.nodes
+    )
 
 
 def test_replay_gets_its_buffers_when_the_copies_turn_out_to_be_small(hosts_of) -> None:
@@ -199,7 +202,7 @@ def test_replay_gets_its_buffers_when_the_copies_turn_out_to_be_small(hosts_of) 
             worker.replayed(step=step, part=0, parts=1, what="part", digest="right", steady=True)
         hosts.train(step, step)
     assert hosts.status("anchor")[0] is not None
-    assert not any(node.told("no_room") for node in hosts.nodes)
+    assert not any(node.told(vault_events.NoMemoryForAnchors) for node in hosts.nodes)
 
 
 @pytest.mark.parametrize(
@@ -228,7 +231,7 @@ def test_a_program_that_can_not_be_replayed_gets_no_buffers_for_it(hosts_of) -> 
     assert hosts.restart() == 16
     hosts.train(17, 18)
     hosts.holds(4)
-    assert not any(node.told("no_room") for node in hosts.nodes)
+    assert not any(node.told(vault_events.NoMemoryForAnchors) for node in hosts.nodes)
 
 
 def test_with_plenty_of_memory_no_worker_computes_a_checksum(hosts_of) -> None:
@@ -243,7 +246,7 @@ def test_the_ranks_come_before_the_copies(hosts_of) -> None:
     hosts.train(1, 3)
     hosts.holds(4)
     assert [found["lacks"] for found in hosts.status("budget")] == ["copies", "copies"]
-    assert "checkpoint.replicas" in hosts.nodes[0].told("copies")[0]["reason"]
+    assert "checkpoint.replicas" in hosts.nodes[0].told(vault_events.CopyCountChanged)[0].reason
 
 
 def test_with_room_for_the_copies_of_one_host_of_two_every_host_has_a_copy(hosts_of) -> None:
@@ -265,10 +268,12 @@ def test_if_not_every_rank_fits_none_gets_memory_and_one_message_says_why(hosts_
     hosts = hosts_of(1, 4, 5, fsdp)
     hosts.begin()
     (node,) = hosts.nodes
-    reason = until(lambda: node.told("refused"), "the agent gets the event")[0]["reason"]
+    reason = until(lambda: node.told(vault_events.NoMemoryForState), "the agent gets the event")[0].reason
     assert "need 16.0 MiB" in reason and "memory_limit_fraction" in reason
     hosts.holds(0)
-    assert len(node.told("refused")) == 1 and all(worker.poll_grant() is None for worker in hosts.workers)
+    assert len(node.told(vault_events.NoMemoryForState)) == 1 and all(
+        worker.poll_grant() is None for worker in hosts.workers
+    )
 
 
 @pytest.mark.parametrize("count", [1, 2])
@@ -278,12 +283,12 @@ def test_a_flipped_bit_is_named_and_never_restored(hosts_of, count: int, flipped
     hosts.begin()
     hosts.train(1, 2)
     hosts.step(3, flipped)
-    (found,) = until(lambda: hosts.nodes[0].told("corruption"), "the finding")
-    assert found["groups"] == [[rank for rank in range(3 * count) if rank != flipped], [flipped]]
-    assert found["trusted"] == [2, 1]
+    (found,) = until(lambda: hosts.nodes[0].told(vault_events.CorruptionFound), "the finding")
+    assert found.groups == (tuple(rank for rank in range(3 * count) if rank != flipped), (flipped,))
+    assert found.trusted == (2, 1)
     assert hosts.restart() == 2
     hosts.train(3, 4)
-    assert not any(node.told("refused") for node in hosts.nodes)
+    assert not any(node.told(vault_events.NoMemoryForState) for node in hosts.nodes)
 
 
 @pytest.mark.parametrize("flipped", [0, 1])
@@ -292,11 +297,11 @@ def test_of_two_ranks_the_repeated_step_shows_the_wrong_one(hosts_of, flipped: i
     hosts.begin()
     hosts.train(1, 1)
     hosts.step(2, flipped)
-    until(lambda: hosts.nodes[0].told("corruption"), "the finding")
+    until(lambda: hosts.nodes[0].told(vault_events.CorruptionFound), "the finding")
     assert hosts.restart() == 1
     hosts.train(2, 2)
-    (again,) = until(lambda: hosts.nodes[0].told("corruption")[1:], "the answer")
-    assert (again["check"], again["ranks"]) == ("again", [flipped])
+    (again,) = until(lambda: hosts.nodes[0].told(vault_events.CorruptionFound)[1:], "the answer")
+    assert (again.check, again.ranks) == ("again", (flipped,))
 
 
 @pytest.mark.parametrize("compare", ["hold", "off"])
@@ -309,7 +314,7 @@ def test_ranks_that_only_look_alike_get_buffers_of_their_own(hosts_of, compare: 
     hosts.step(2)  # with a grant from before
     hosts.train(10, 11)
     assert hosts.restart() == 11
-    assert not any(node.told("corruption") for node in hosts.nodes)
+    assert not any(node.told(vault_events.CorruptionFound) for node in hosts.nodes)
 
 
 def test_replicas_that_part_later_get_buffers_of_their_own(hosts_of) -> None:
@@ -324,7 +329,7 @@ def test_replicas_that_part_later_get_buffers_of_their_own(hosts_of) -> None:
     hosts.train(5, 7)
     hosts.holds(6)
     assert hosts.restart() == 7
-    assert not hosts.nodes[0].told("corruption")
+    assert not hosts.nodes[0].told(vault_events.CorruptionFound)
 
 
 def test_a_step_that_the_storing_rank_has_not_finished_is_not_restored(hosts_of) -> None:
@@ -365,7 +370,9 @@ def test_ranks_that_never_wait_and_skip_steps_at_random_stay_protected(hosts_of,
 
     until(train, "steps become safe again and again", 3 * BOUND_S)
     assert hosts.restart() >= max(safe)
-    assert not any(node.told("corruption") or node.told("refused") for node in hosts.nodes)
+    assert not any(
+        node.told(vault_events.CorruptionFound) or node.told(vault_events.NoMemoryForState) for node in hosts.nodes
+    )
 
 
 def test_a_killed_worker_leaves_its_buffers_to_the_next(hosts_of) -> None:
@@ -385,7 +392,7 @@ def test_files_hold_the_shared_part_once_and_restore_every_rank(hosts_of, tmp_pa
     hosts = hosts_of(1, 3, ROOM * 2, ddp, durable_directory=str(files), durable_every=2)
     hosts.begin()
     hosts.train(1, 2)
-    until(lambda: hosts.nodes[0].told("durable"), "step 2 is in files")
+    until(lambda: hosts.nodes[0].told(vault_events.CheckpointWritten), "step 2 is in files")
     assert SIZE < sum(file.stat().st_size for file in files.rglob("*") if file.is_file()) < SIZE + ALLOWANCE
     assert hosts.restart(lose=0) == 2
     hosts.train(3, 3)

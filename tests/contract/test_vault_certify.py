@@ -4,6 +4,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
+from lmres.gemini import vault_events
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.files import layout
 from lmres.gemini.protocol.inventory import Copy
@@ -61,15 +62,15 @@ def test_a_key_with_a_flipped_bit_is_reported_and_never_safe(stack: ExitStack, t
         step_of_all(workers, step)
         group.until_safe(step)
     step_of_all(workers, 3, 1)
-    (found,) = until(lambda: group.nodes[0].told("corruption"), "the finding")
-    assert (found["check"], found["step"], found["origin"]) == ("state", 3, 1)
-    assert found["groups"] == [[0, 2], [1]] and found["trusted"] == [2, 1]
+    (found,) = until(lambda: group.nodes[0].told(vault_events.CorruptionFound), "the finding")
+    assert (found.check, found.step, found.origin) == ("state", 3, 1)
+    assert found.groups == ((0, 2), (1,)) and found.trusted == (2, 1)
     step_of_all(workers, 4, 1)  # the buffers are free again, and the state stays wrong
     for copies in group.freeze(1):
         assert trusts(copies, 2) == {"verified"} and trusts(copies, 3) <= {"unverified"}
     assert group.nodes[0].safe_step() == 2 and group.nodes[0].status()["verified"] == [2, 1]
-    assert len(group.nodes[0].told("corruption")) == 1
-    assert not any(node.told("corruption") for node in group.nodes[1:])
+    assert len(group.nodes[0].told(vault_events.CorruptionFound)) == 1
+    assert not any(node.told(vault_events.CorruptionFound) for node in group.nodes[1:])
 
 
 def test_in_report_mode_a_key_that_differs_is_safe_but_not_verified(stack: ExitStack, tmp_path: Path) -> None:
@@ -80,7 +81,7 @@ def test_in_report_mode_a_key_that_differs_is_safe_but_not_verified(stack: ExitS
     group.until_safe(1)
     step_of_all(workers, 2, 1)
     group.until_safe(2)
-    assert group.nodes[0].told("corruption")
+    assert group.nodes[0].told(vault_events.CorruptionFound)
     assert all(trusts(copies, 2) == {"unverified"} for copies in group.freeze(1))
 
 
@@ -100,7 +101,7 @@ def test_repeated_steps_show_who_was_wrong(stack: ExitStack, tmp_path: Path) -> 
     step_of_all(workers, 1)
     group.until_safe(1)
     step_of_all(workers, 2, 0)
-    until(lambda: group.nodes[0].told("corruption"), "the finding")
+    until(lambda: group.nodes[0].told(vault_events.CorruptionFound), "the finding")
     for worker in workers:
         worker.close()
     copies = group.freeze(1)
@@ -120,8 +121,8 @@ def test_repeated_steps_show_who_was_wrong(stack: ExitStack, tmp_path: Path) -> 
     workers = group.workers(2, SIZE)
     step_of_all(workers, 2)
     group.until_safe(2)
-    found = until(lambda: group.nodes[0].told("corruption")[1:], "the answer")[0]
-    assert found["check"] == "again" and found["ranks"] == [0] and (found["origin"], found["then"]) == (2, 1)
+    found = until(lambda: group.nodes[0].told(vault_events.CorruptionFound)[1:], "the answer")[0]
+    assert found.check == "again" and found.ranks == (0,) and (found.origin, found.then) == (2, 1)
 
 
 def until_anchor(group: Group) -> list[int]:
@@ -165,9 +166,9 @@ def test_a_wrong_replay_trusts_the_anchor(stack: ExitStack, tmp_path: Path) -> N
     anchor = until_anchor(group)
     replay_of_all(workers, 5, 0, 2)
     step_of_all(workers, 5)
-    (found,) = until(lambda: group.nodes[0].told("corruption"), "the finding")
-    assert found["check"] == "replay" and found["groups"] == [[0, 1], [2]] and found["what"] == "part 0"
-    assert found["trusted"] is not None and anchor <= found["trusted"] <= [3, 1]
+    (found,) = until(lambda: group.nodes[0].told(vault_events.CorruptionFound), "the finding")
+    assert found.check == "replay" and found.groups == ((0, 1), (2,)) and found.what == "part 0"
+    assert found.trusted is not None and anchor <= list(found.trusted) <= [3, 1]
 
 
 def test_a_certified_checkpoint_outlives_newer_ones_and_its_job(stack: ExitStack, tmp_path: Path) -> None:
@@ -193,7 +194,9 @@ def test_a_certified_checkpoint_outlives_newer_ones_and_its_job(stack: ExitStack
     assert until_anchor(first) == [1, 1], "it is written long before the interval is over"
     train(first, workers, range(3, 13), replays=False)
     until(lambda: kept() == {1: True, 4: False, 12: False}, "the anchor, its candidate and the newest step")
-    assert (1, ["state", "replay"]) in [(each["step"], each["checks"]) for each in first.nodes[0].told("verified")]
+    assert (1, ["state", "replay"]) in [
+        (each.step, each.checks) for each in first.nodes[0].told(vault_events.SnapshotCertified)
+    ]
     assert first.nodes[0].status()["budget"]["buffers"] == 2
     first.close()
 
@@ -206,7 +209,7 @@ def test_a_certified_checkpoint_outlives_newer_ones_and_its_job(stack: ExitStack
     until(lambda: kept() == {1: True, 16: False}, "the anchor and the newest step")
     train(second, workers, range(17, 19), replays=True)
     until(lambda: kept() == {16: True}, "the next anchor")
-    assert not any(node.told("problem") for node in second.nodes)
+    assert not any(node.told(vault_events.OperationFailed) for node in second.nodes)
 
 
 def test_captures_continue_without_memory_for_kept_keys(stack: ExitStack, tmp_path: Path) -> None:
@@ -218,6 +221,6 @@ def test_captures_continue_without_memory_for_kept_keys(stack: ExitStack, tmp_pa
     for step in (1, 2, 3):
         capture(worker, step)
         group.until_safe(step)
-    (told,) = node.told("no_room")
-    assert "four buffers" in told["reason"] and not node.told("refused")
+    (told,) = node.told(vault_events.NoMemoryForAnchors)
+    assert "four buffers" in told.reason and not node.told(vault_events.NoMemoryForState)
     assert node.status()["anchor"] is None

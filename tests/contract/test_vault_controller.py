@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from lmres.errors import VaultError
+from lmres.gemini import vault_events
 from lmres.gemini.client import agent as vault
 from lmres.gemini.client.agent import SOCKET_NAME, Vault
 from lmres.gemini.files import layout
@@ -114,7 +115,7 @@ def test_a_plan_that_does_not_come_leaves_the_state_protected(agent: Agent) -> N
     worker = agent.begin(vault_plan(FIRST))
     worker.reserve(shared_bytes=1 << 20, own_bytes=4096)
     capture(worker, 1)
-    until(lambda: "safe" in agent.told, "step 1 is safe")
+    until(lambda: vault_events.FirstSnapshotSafe in agent.told, "step 1 is safe")
     agent.safe.freeze(1)
     until(lambda: agent.safe.holdings, "it has told")
 
@@ -136,7 +137,7 @@ def test_that_there_was_a_state_outlives_the_vault(agent: Agent) -> None:
     worker = agent.begin(vault_plan(FIRST))
     worker.reserve(shared_bytes=1 << 20, own_bytes=4096)
     capture(worker, 1)
-    until(lambda: "safe" in agent.told, "step 1 is safe")
+    until(lambda: vault_events.FirstSnapshotSafe in agent.told, "step 1 is safe")
     agent.kill_vault()
     agent.safe.freeze(1)
     agent.settle()
@@ -195,14 +196,14 @@ def test_a_vault_is_replaced_while_the_workers_go_on(
     other.assign(1)
     worker.reserve(shared_bytes=1 << 20, own_bytes=4096)
     capture(worker, 1)
-    until(lambda: "safe" in agent.told, "step 1 is safe")
+    until(lambda: vault_events.FirstSnapshotSafe in agent.told, "step 1 is safe")
     first = agent.pid()
     hurt(first)
-    until(lambda: "gone" in agent.told, "it is told")
+    until(lambda: vault_events.VaultUnavailable in agent.told, "it is told")
     capture_again(worker, 5)
-    until(lambda: "back" in agent.told, "the state is protected again")
+    until(lambda: vault_events.ProtectionResumed in agent.told, "the state is protected again")
     assert agent.pid() != first
-    assert agent.told.count("gone") == 1
+    assert agent.told.count(vault_events.VaultUnavailable) == 1
     told = agent.safe.holdings
     assert told is not None and told.port == agent.vault().port and told.copies == ()
     until(
@@ -228,10 +229,10 @@ def test_where_no_vault_can_be_had_it_is_said_once_and_tried_again(
         broken.setattr(vault_controller, "STATUS_EVERY_S", 0.05)
         kill(agent.pid())
         until(lambda: len(starts) > 3, "it is tried again")
-        assert agent.told.count("gone") == 2, "it has died; no other can be had"
+        assert agent.told.count(vault_events.VaultUnavailable) == 2, "it has died; no other can be had"
     worker.reserve(shared_bytes=1 << 20, own_bytes=4096)
     capture_again(worker, 5)
-    until(lambda: "back" in agent.told, "the state is protected again")
+    until(lambda: vault_events.ProtectionResumed in agent.told, "the state is protected again")
     worker.close()
 
 
@@ -240,7 +241,7 @@ def test_the_end_of_an_earlier_order_is_not_that_of_the_newest(agent: Agent) -> 
     agent.safe.save(SaveStep(step=1, origin=1, ranks=(0,)))
     newest = SaveStep(step=2, origin=1, ranks=(0,))
     agent.safe.save(newest)
-    agent.safe._on_vault_event("saved", {"step": 1, "origin": 1, "problem": ""})
+    agent.safe._on_vault_event(vault_events.SaveFinished(step=1, origin=1, problem=""))
     saved = until(lambda: agent.safe.saved, "the newest order ends")
     assert (saved.step, saved.problem != "") == (2, True), "the vault has no such state"
 
@@ -249,7 +250,7 @@ def test_a_full_disk_does_not_end_the_vault(agent: Agent, caplog: pytest.LogCapt
     (agent.folder / "vault.new").mkdir()  # as if it could not be written
     agent.safe.confirm("token")
     agent.settle()
-    assert agent.safe._supervisor.vault is not None and "problem" not in agent.told
+    assert agent.safe._supervisor.vault is not None and vault_events.OperationFailed not in agent.told
     assert mentions(caplog.text, "vault", "empty")
 
 
@@ -266,4 +267,4 @@ def test_a_vault_that_turns_to_another_group_reports_nothing_of_the_last(agent: 
     agent.settle()
     held = agent.safe.holdings
     assert held is not None and (held.group, held.generation, held.port) == (1, 3, agent.vault().port)
-    assert agent.pid() != before and "gone" not in agent.told
+    assert agent.pid() != before and vault_events.VaultUnavailable not in agent.told

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from lmres.errors import StateError, VaultError
+from lmres.gemini import vault_events
 from lmres.gemini.protocol.messages import Withdraw
 from lmres.gemini.protocol.pace import IntervalChoice
 from lmres.gemini.protocol.retention import Retention
@@ -148,7 +149,7 @@ def test_a_damaged_copy_of_a_peer_is_not_used(stack: ExitStack, tmp_path: Path) 
     for step in (1, 2):
         group.advance(workers, step)
     for node in group.nodes:
-        until(lambda node=node: node.told("durable"), f"{node.name} has written step 2")
+        until(lambda node=node: node.told(vault_events.CheckpointWritten), f"{node.name} has written step 2")
     os.kill(group.nodes[0].vault.pid, signal.SIGKILL)
     copies = group.nodes[1].vault.freeze(1)
     assert {(c.rank, c.step, c.place) for c in copies if c.place == "durable"} == {(0, 2, "durable"), (1, 2, "durable")}
@@ -182,8 +183,8 @@ def test_without_any_source_the_error_names_what_was_tried(stack: ExitStack, tmp
     assert "step 1" in str(error.value)
     assert "n1" in str(error.value)
     assert "n0 at 127.0.0.1" in str(error.value)
-    (problem,) = until(lambda: node.told("problem"), "the agent gets the event")
-    assert problem["rank"] == 0
+    (problem,) = until(lambda: node.told(vault_events.OperationFailed), "the agent gets the event")
+    assert problem.rank == 0
 
 
 def test_after_a_missed_capture_its_key_is_aborted_and_captures_continue(stack: ExitStack, tmp_path: Path) -> None:
@@ -244,8 +245,8 @@ def test_an_unreachable_peer_is_excluded_and_reported_once(stack: ExitStack, tmp
     assert [(c.rank, c.step) for c in standby.vault.freeze(1)] == [(0, 1)]
     os.kill(standby.vault.pid, signal.SIGKILL)
     group.advance([worker], 2)
-    assert [(f["held"], f["wanted"]) for f in group.nodes[0].told("copies")] == [(1, 2)]
-    assert "n1" in group.nodes[0].told("copies")[0]["reason"]
+    assert [(f.held, f.wanted) for f in group.nodes[0].told(vault_events.CopyCountChanged)] == [(1, 2)]
+    assert "n1" in group.nodes[0].told(vault_events.CopyCountChanged)[0].reason
     group.advance([worker], 3)
 
 
@@ -271,7 +272,7 @@ def test_a_peer_without_memory_is_excluded(stack: ExitStack, tmp_path: Path) -> 
     worker = big.reserving(0, 1, 64 << 20, own=64)
     capture(worker, 1, size=64 << 20, own=64)
     until(lambda: big.safe_step() == 1, "step 1 is safe without a copy")
-    assert "memory_limit_fraction" in big.told("copies")[0]["reason"]
+    assert "memory_limit_fraction" in big.told(vault_events.CopyCountChanged)[0].reason
 
 
 def test_a_restored_snapshot_is_copied_again(stack: ExitStack, tmp_path: Path) -> None:
@@ -311,7 +312,10 @@ def test_files_outlive_all_vaults_and_old_ones_are_removed(stack: ExitStack, tmp
         group.advance(workers, step)
         if step % 2 == 0:
             until(
-                lambda step=step: all(n.told("durable") and n.told("durable")[-1]["step"] == step for n in group.nodes),
+                lambda step=step: all(
+                    n.told(vault_events.CheckpointWritten) and n.told(vault_events.CheckpointWritten)[-1].step == step
+                    for n in group.nodes
+                ),
                 f"step {step} is durable",
             )
     until(
@@ -343,8 +347,8 @@ def test_a_disk_problem_never_stops_captures_and_is_reported_once(stack: ExitSta
     (worker,) = group.workers(1)
     for step in range(1, 10):
         group.advance([worker], step)
-    until(lambda: group.nodes[0].told("problem"), "the agent gets the event")
-    assert len(group.nodes[0].told("problem")) == 1
+    until(lambda: group.nodes[0].told(vault_events.OperationFailed), "the agent gets the event")
+    assert len(group.nodes[0].told(vault_events.OperationFailed)) == 1
     assert group.nodes[0].status()["durable"]["problem"]
 
 
@@ -444,8 +448,8 @@ def test_a_new_host_fetches_a_shared_part_once(stack: ExitStack, tmp_path: Path)
         worker = new.connect(rank, 2)
         restored_whole(worker, alike=True)
         worker.close()
-    until(lambda: len(new.told("restored")) == 3, "three ranks are restored")
-    assert {fields["source"] for fields in new.told("restored")} == {"peer"}
+    until(lambda: len(new.told(vault_events.SnapshotRestored)) == 3, "three ranks are restored")
+    assert {fields.source for fields in new.told(vault_events.SnapshotRestored)} == {"peer"}
 
 
 def test_a_slow_disk_blocks_neither_captures_nor_a_freeze(stack: ExitStack, tmp_path: Path) -> None:
@@ -455,7 +459,7 @@ def test_a_slow_disk_blocks_neither_captures_nor_a_freeze(stack: ExitStack, tmp_
     group.assign(1)
     (worker,) = group.workers(1)
     capture(worker, 1, size=SIZE)
-    until(lambda: group.nodes[0].told("durable"), "step 1 is durable")
+    until(lambda: group.nodes[0].told(vault_events.CheckpointWritten), "step 1 is durable")
     held = []
     for folder in [files, *files.rglob("*")]:
         if folder.is_dir():
@@ -484,7 +488,7 @@ def test_a_restore_waits_for_a_stopped_source(stack: ExitStack, tmp_path: Path, 
     if comes_back:
         with pytest.raises(VaultError, match="not arrive"):
             again.await_restore(4.0)
-        assert not node.told("problem")
+        assert not node.told(vault_events.OperationFailed)
         os.kill(pid, signal.SIGCONT)
         restored_whole(again)
     else:

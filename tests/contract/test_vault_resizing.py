@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from lmres.errors import StateError, TransferError
+from lmres.gemini import vault_events
 from lmres.gemini.client.mapped import Restored, has_ended
 from lmres.gemini.client.source import ask_vaults
 from lmres.gemini.client.worker import WorkerVault
@@ -230,8 +231,8 @@ def test_two_replicas_go_on_as_one_and_are_compared_again_as_three(run_of) -> No
     run.train(3)
     for worker in run.workers:
         run.capture(worker, 4, flip=worker.rank == 2)
-    (found,) = until(lambda: run.nodes["b"].told("corruption"), "the flipped bit is found")
-    assert [list(group) for group in found["groups"]] == [[0, 1], [2]]
+    (found,) = until(lambda: run.nodes["b"].told(vault_events.CorruptionFound), "the flipped bit is found")
+    assert [list(group) for group in found.groups] == [[0, 1], [2]]
 
 
 def test_a_vault_that_dies_before_its_worker_has_the_donor_is_replaced(run_of, tmp_path: Path) -> None:

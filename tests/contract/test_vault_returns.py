@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from lmres.errors import VaultAway
+from lmres.gemini import vault_events
 from lmres.gemini.client.mapped import Restored
 from lmres.gemini.protocol.inventory import PART_NAMES
 from lmres.gemini.protocol.messages import BufferMemory, GrantBuffer, Prepare, WorkerWelcome
@@ -32,7 +33,7 @@ from tests.waiting import BOUND_S, until
 
 def kill(node: Node) -> None:
     os.kill(node.vault.pid, signal.SIGKILL)
-    until(lambda: node.told("gone"), "the agent notices it")
+    until(lambda: node.told(vault_events.VaultDied), "the agent notices it")
 
 
 def test_a_message_between_the_end_of_a_connection_and_its_notice_only_costs_the_capture(
@@ -152,7 +153,7 @@ def test_a_vault_killed_while_a_worker_waits_for_its_state(group: Group) -> None
     worker.reserve(shared_bytes=SIZE, own_bytes=4096)
     capture_again(worker, 2, size=SIZE)
     until(lambda: victim.status()["safe"] == [2, 2], "the next step is safe")
-    assert len(victim.told("restored")) == 1
+    assert len(victim.told(vault_events.SnapshotRestored)) == 1
 
 
 @pytest.mark.parametrize(

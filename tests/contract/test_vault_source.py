@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from lmres.errors import StateError, TransferError, VaultAway
+from lmres.gemini import vault_events
 from lmres.gemini.client import source as source_module
 from lmres.gemini.client.source import StepHold, VaultSource, ask_vaults
 from lmres.gemini.client.worker import WorkerVault
@@ -47,7 +48,7 @@ def test_ranges_come_from_the_next_holder_and_at_last_from_files(
     options = {"secret_file": str(tmp_path / "secret"), "durable_directory": directory, "durable_every": 1}
     group, workers = started(stack, tmp_path, 3, **options)
     group.advance(workers, 1, SIZE)
-    until(lambda: all(node.told("durable") for node in group.nodes), "step 1 is in files")
+    until(lambda: all(node.told(vault_events.CheckpointWritten) for node in group.nodes), "step 1 is in files")
     asked: list[str] = []
 
     def ask(vaults: Any, *arguments: Any, **more: Any) -> Any:
@@ -105,7 +106,10 @@ def test_a_held_step_stays_until_its_reader_goes_or_paused_workers_need_the_buff
     def write(step: int) -> None:
         group.advance(workers, step, SIZE)
         for node in group.nodes:
-            until(lambda node=node: any(told["step"] == step for told in node.told("durable")), f"files of {step}")
+            until(
+                lambda node=node: any(told.step == step for told in node.told(vault_events.CheckpointWritten)),
+                f"files of {step}",
+            )
 
     write(1)
     with pytest.raises(VaultAway, match="does not decide"):

@@ -7,13 +7,14 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from contextlib import ExitStack
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import tests
 from lmres.errors import VaultAway
+from lmres.gemini import vault_events
 from lmres.gemini.client.agent import SOCKET_NAME, Vault
 from lmres.gemini.client.mapped import Grant, Restored
 from lmres.gemini.client.worker import WorkerVault
@@ -30,6 +31,8 @@ if TYPE_CHECKING:  # the writers import this module, and must start fast
 RUN = "run-1"
 SIZE = 4 << 20
 
+EventT = TypeVar("EventT", bound=vault_events.VaultEvent)
+
 
 class Node:
     """One vault and its agent's client."""
@@ -39,14 +42,14 @@ class Node:
         self.folder.mkdir(parents=True, exist_ok=True)
         self.name = name
         self.options = options
-        self.events: list[tuple[str, Mapping[str, Any]]] = []
+        self.events: list[vault_events.VaultEvent] = []
         self.vault = self.start()
 
     def start(self) -> Vault:
         return Vault.start(
             VaultOptions(run_id=RUN, node_id=self.name, address="127.0.0.1", **self.options),
             state_dir=self.folder,
-            on_event=lambda kind, fields: self.events.append((kind, fields)),
+            on_event=self.events.append,
         )
 
     @property
@@ -57,8 +60,8 @@ class Node:
     def peer(self) -> VaultPeer:
         return VaultPeer(node_id=self.name, address=self.vault.address, port=self.vault.port)
 
-    def told(self, kind: str) -> list[Mapping[str, Any]]:
-        return [fields for found, fields in list(self.events) if found == kind]
+    def told(self, kind: type[EventT]) -> list[EventT]:
+        return [event for event in list(self.events) if isinstance(event, kind)]
 
     def assign(self, generation: int, *ranks: int, **fields: Any) -> None:
         base: dict[str, Any] = {"world_size": max(1, len(ranks)), "topology": "t", "members": (self.name,)}

@@ -5,33 +5,20 @@ Rules:
 1. If a vault of the same run and node still runs, it is adopted with everything it holds. A vault of another run or
    node is left alone.
 2. Every call returns in bounded time, with an answer or a ``VaultError``. If the vault is dead, it fails at once.
-3. Events of the vault arrive as calls of ``on_event(kind, fields)``, from a thread of this module:
-
-   - ``restored``, ``durable``: a snapshot was restored, or written to files.
-   - ``safe``: the first safe snapshot that this vault holds. ``forced_safe``: a forced step is safe.
-   - ``copies``: how many copies exist, of how many.
-   - ``verified``: the newest verified key, about once a second.
-   - ``saved``, ``set_aside``: the results of ``save`` and ``set_aside``.
-   - ``listed``: the directory for files was read, so ``snapshots`` may have another answer now.
-   - ``refused``: there is no memory for the ranks. ``no_room``: there is none for the keys that replay needs.
-   - ``detour``: the network for copies has failed, and the other one has worked.
-   - ``not_removed``: old files could not be removed. It comes once.
-   - ``not_kept``: a multiple of ``keep_every`` was not captured. ``overdue``: see ``messages.Overdue``.
-   - ``covered``, ``corruption``: findings of the coordinator (``certify``).
-   - ``problem``: any other failure.
-   - ``gone``: the vault has ended. This is the last event.
+3. The vault's events (``vault_events``) are passed to ``on_event``, from a thread of this module.
 """
 
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import signal
 import socket
 import struct
 import subprocess
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -40,6 +27,7 @@ import psutil
 import xxhash
 
 from lmres.errors import RecordError, VaultError
+from lmres.gemini import vault_events
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.inventory import Copy
 from lmres.gemini.protocol.messages import Assignment, Prepare, VaultOptions
@@ -49,6 +37,8 @@ from lmres.system import oom_score
 from lmres.system.daemon import start_detached
 from lmres.system.storage_url import is_url
 
+log = logging.getLogger("lmres")
+
 SOCKET_NAME = "vault.sock"
 LOG_NAME = "vault.log"
 START_S = 20.0
@@ -57,7 +47,7 @@ ANSWER_S = 4.0
 FREEZE_S = 30.0
 END_S = 5.0
 
-Events = Callable[[str, Mapping[str, Any]], None]
+EventHandler = Callable[[vault_events.VaultEvent], None]
 
 
 class Vault:
@@ -68,7 +58,7 @@ class Vault:
         path: Path,
         options: VaultOptions,
         process: subprocess.Popen[bytes] | None,
-        on_event: Events,
+        on_event: EventHandler,
         wait_s: float,
     ) -> None:
         """Connect to the vault at this path. Raises OSError or RecordError if none of this run and node is there."""
@@ -104,7 +94,7 @@ class Vault:
         self._thread.start()
 
     @classmethod
-    def start(cls, options: VaultOptions, *, state_dir: Path, on_event: Events) -> Vault:
+    def start(cls, options: VaultOptions, *, state_dir: Path, on_event: EventHandler) -> Vault:
         """Adopt the running vault, or start a new one. Raises VaultError if neither works."""
         path = state_dir / SOCKET_NAME
         with contextlib.suppress(OSError, RecordError):
@@ -147,7 +137,7 @@ class Vault:
         self._call(messages.Load(prepare))
 
     def save(self, order: messages.SaveSnapshots) -> None:
-        """Start to write snapshots to files, or to wait for copies on other hosts. ``saved`` reports the result."""
+        """Start to write snapshots to files, or to wait for copies on other hosts. ``SaveFinished`` follows."""
         self._call(order)
 
     def set_aside(self, order: messages.SetAside | messages.Rescue) -> None:
@@ -176,7 +166,7 @@ class Vault:
         return not self._gone
 
     def kill(self, why: str) -> None:
-        """Kill a process that hangs or is stopped. The event ``gone`` follows as usual, with ``why`` as the reason."""
+        """Kill a process that hangs or is stopped. ``VaultDied`` follows as usual, with ``why`` as the reason."""
         if self.alive:  # connected, so the process id still belongs to the vault
             self._killed = why
             with contextlib.suppress(ProcessLookupError):
@@ -247,7 +237,7 @@ class Vault:
                         self._answers[message.id] = message.result
                         self._changed.notify_all()
                 elif isinstance(message, messages.Event):
-                    self._emit(message.kind, message.fields)
+                    self._receive_event(message)
         except (OSError, RecordError, ValueError) as error:
             why = str(error)
         with self._changed:
@@ -258,11 +248,19 @@ class Vault:
                 with contextlib.suppress(subprocess.TimeoutExpired):
                     self._process.wait(1.0)  # so that no zombie is left
             killed = self._process is not None and self._process.returncode == -signal.SIGKILL and not self._killed
-            self._emit("gone", {"reason": self._gone, "pid": self.pid, "killed": killed})
+            self._emit(vault_events.VaultDied(reason=self._gone, pid=self.pid, killed=killed))
 
-    def _emit(self, kind: str, fields: Mapping[str, object]) -> None:
+    def _receive_event(self, message: messages.Event) -> None:
+        try:
+            event = vault_events.from_message(message)
+        except RecordError as error:  # closing the connection would cost the snapshots of a working vault
+            log.warning("%s; the event is ignored", error)
+        else:
+            self._emit(event)
+
+    def _emit(self, event: vault_events.VaultEvent) -> None:
         with contextlib.suppress(Exception):  # an error in the listener must not end this thread
-            self._on_event(kind, fields)
+            self._on_event(event)
 
 
 def _spawn(path: Path, options: VaultOptions) -> subprocess.Popen[bytes]:

@@ -379,7 +379,7 @@ class SaveSnapshots(VaultMessage):
 
 
 class GetSnapshots(VaultMessage):
-    """Asks for the answer to ``FreezeSnapshots`` again, after the event ``listed``. It changes nothing."""
+    """Asks for the answer to ``FreezeSnapshots`` again, after the event ``CheckpointsListed``. It changes nothing."""
 
 
 class SetAside(VaultMessage):
@@ -463,6 +463,8 @@ class Answer(VaultMessage):
 
 
 class Event(VaultMessage):
+    """The serialized form of a ``vault_events.VaultEvent``."""
+
     kind: str
     fields: dict[str, object]
 

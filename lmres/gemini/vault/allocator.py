@@ -16,6 +16,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 
+from lmres.gemini import vault_events
 from lmres.gemini.memory import MemoryRefused, Segment, Wish
 from lmres.gemini.protocol.budget import Lack, MemoryBudget, MemoryNeeds, budget, shortage
 from lmres.gemini.protocol.buffer_table import BUFFERS_PER_RANK
@@ -255,9 +256,13 @@ class Allocator:
         if found.lacks == before:
             return
         if found.lacks == "state":
-            self.services.emit("refused", {"reason": f"{self.shortage}. Trying again every {REFUSED_S:g} s"})
+            self.services.emit(
+                vault_events.NoMemoryForState(reason=f"{self.shortage}. Trying again every {REFUSED_S:g} s")
+            )
             return
         if before == "state":
-            self.services.emit("back", {"reason": "there is enough memory for the training state again"})
+            self.services.emit(
+                vault_events.ProtectionResumed(reason="there is enough memory for the training state again")
+            )
         if found.lacks and self.services.options.anchors and before in ("", "state"):
-            self.services.emit("no_room", {"reason": self.shortage})
+            self.services.emit(vault_events.NoMemoryForAnchors(reason=self.shortage))

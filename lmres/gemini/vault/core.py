@@ -14,6 +14,7 @@ from dataclasses import replace
 from enum import Enum, auto
 from functools import partial
 
+from lmres.gemini import vault_events
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.buffer_table import BUFFERS_WITH_ANCHORS, BufferState
 from lmres.gemini.protocol.certify import StateDigest
@@ -230,12 +231,14 @@ class VaultCore:
             self._services.log(f"no second copy of the old rank {rank.rank} is made: {why}")
             rank.memory.free_empty()
         elif fetched is None:
-            self._services.emit("problem", {"rank": rank.rank, "reason": why})
+            self._services.emit(vault_events.OperationFailed(rank=rank.rank, reason=why))
         else:
             copy = fetched.copy
             self.progress.ever = True
-            fields = {"step": copy.step, "origin": copy.origin, "source": fetched.source, "moved": fetched.moved}
-            self._services.emit("restored", {"rank": rank.rank, **fields})
+            restored = vault_events.SnapshotRestored(
+                rank=rank.rank, step=copy.step, origin=copy.origin, source=fetched.source, moved=fetched.moved
+            )
+            self._services.emit(restored)
             rank.drop_except(self._past_of(copy.key))
             if self._host.is_resized:
                 rank.memory.free_empty()

@@ -23,6 +23,7 @@ from functools import partial
 from itertools import islice
 
 from lmres.errors import DigestMismatch, DurableError, PartMissing, StateError, TransferError, VaultError
+from lmres.gemini import vault_events
 from lmres.gemini.files import layout
 from lmres.gemini.files.bucket.failures import is_outage
 from lmres.gemini.files.damage import DamagedFile
@@ -298,7 +299,8 @@ class Fetch:
             except VaultError as error:
                 self._source_failed = self._source_failed or is_outage(error)
                 if isinstance(error, DamagedFile) and not is_outage(error):
-                    self._services.loop.call(partial(self._services.emit, "damaged", asdict(error.damage)))
+                    damaged = vault_events.CheckpointDamaged(**asdict(error.damage))
+                    self._services.loop.call(partial(self._services.emit, damaged))
                 self._tried.append(str(error))
                 continue
             return True

@@ -6,9 +6,10 @@
 """
 
 from collections.abc import Collection, Sequence
-from dataclasses import asdict, replace
+from dataclasses import replace
 from functools import partial
 
+from lmres.gemini import vault_events
 from lmres.gemini.files import layout
 from lmres.gemini.protocol.inventory import Copy, Key, Stretches
 from lmres.gemini.protocol.messages import Assignment
@@ -117,7 +118,7 @@ class Listing:
         self._is_outdated = False
 
     def refresh(self) -> None:
-        """Start to read the directory. The event ``listed`` follows."""
+        """Start to read the directory. The event ``CheckpointsListed`` follows."""
         if (directory := self._services.options.durable_directory) is not None:
             self.found = replace(self.found, unlisted=f"{directory} has not answered yet")
             self._read(directory)
@@ -147,6 +148,6 @@ class Listing:
             self._files.note_listed(found.copies)
             self._services.changed()
         if found != before:
-            self._services.emit("listed", {"damage": list(map(asdict, found.damage))})
+            self._services.emit(vault_events.CheckpointsListed(damage=list(found.damage)))
         if found.unlisted:
             self._services.loop.after(_AGAIN_S, lambda: self._read(directory) if self.found is found else None)

@@ -22,6 +22,7 @@ from pathlib import Path
 
 import msgspec
 
+from lmres.gemini import vault_events
 from lmres.gemini.memory import PartIndex, SegmentPool, host_room
 from lmres.gemini.protocol.limits import MemoryRoom
 from lmres.gemini.protocol.messages import VaultOptions
@@ -56,8 +57,8 @@ def serve(options: VaultOptions, private: socket.socket, path: Path) -> None:
     loop = EventLoop(lambda error: log("".join(traceback.format_exception(error))[-MAX_LOG_LINE:]))
     cores = len(os.sched_getaffinity(0))
 
-    def emit(kind: str, fields: dict[str, object]) -> None:
-        reception.emit(kind, fields)
+    def emit(event: vault_events.VaultEvent) -> None:
+        reception.emit(event)
 
     def changed() -> None:
         core.changed()

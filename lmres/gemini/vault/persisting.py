@@ -20,6 +20,7 @@ from functools import partial
 from typing import TypeAlias
 
 from lmres.errors import DurableError
+from lmres.gemini import vault_events
 from lmres.gemini.files import layout
 from lmres.gemini.files.job import PERIODIC, SnapshotToWrite, WriteJob
 from lmres.gemini.files.write import mark, mark_skipped
@@ -216,7 +217,7 @@ class Persister:
         def done(_: None, error: Exception | None) -> None:
             self._marking -= 1
             if error is not None:
-                self._services.emit("problem", {"reason": str(error)})
+                self._services.emit(vault_events.OperationFailed(reason=str(error)))
 
         self._services.writing.run(write, done)
 
@@ -296,7 +297,7 @@ class Persister:
             self._failed = None
             self.problem = ""
             self._took_s = self._services.loop.attended_s - self._began_s
-            self._services.emit("durable", {"step": job.key.step, "origin": job.key.origin})
+            self._services.emit(vault_events.CheckpointWritten(step=job.key.step, origin=job.key.origin))
         elif not job.is_cancelled:
             self._fail(job.key, str(error))
         for source in sources:
@@ -473,7 +474,7 @@ class _Pruner:
                 f"old checkpoints are not removed ({pruned.refused[:_MAX_PROBLEM]}). It is tried again with each"
                 f" checkpoint, without another warning. If this job may not delete there, {directory} fills up"
             )
-            self._services.emit("not_removed", {"reason": reason})
+            self._services.emit(vault_events.PruningFailed(reason=reason))
         self._begin()
 
 
@@ -521,7 +522,7 @@ class _Abandoner:
         if error is not None and not self._has_reported:
             self._has_reported = True
             reason = f"until this works, a new job may continue from a step that this one has abandoned: {error}"
-            self._services.emit("problem", {"reason": reason})
+            self._services.emit(vault_events.OperationFailed(reason=reason))
         if order != self._order:
             self._begin()
         elif error is not None or was_writing:

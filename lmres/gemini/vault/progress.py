@@ -1,8 +1,9 @@
-"""Tell the agent which snapshots are safe or verified. ``client.agent`` lists the events."""
+"""Tell the agent which snapshots are safe or verified. ``vault_events`` defines the events."""
 
 import time
 from collections.abc import Collection
 
+from lmres.gemini import vault_events
 from lmres.gemini.protocol.coordinator import GroupVerdict
 from lmres.gemini.protocol.inventory import Key
 from lmres.gemini.protocol.lag import LagMeter
@@ -31,24 +32,24 @@ class SnapshotProgress:
         now_s = time.monotonic()
         if newest is not None and self._verified_s + _VERIFIED_S <= now_s:
             self._verified_s = now_s
-            self._emit("verified", {"step": newest.step, "origin": newest.origin, "checks": ["state"]})
+            self._emit(vault_events.SnapshotCertified(step=newest.step, origin=newest.origin, checks=["state"]))
         anchor = verdict.anchor
         safe = verdict.safe
         if anchor is not None and anchor != self._anchor:
             self._anchor = anchor
             checks = ["state", "replay"] if anchor in verdict.verified else ["replay"]
-            self._emit("verified", {"step": anchor.step, "origin": anchor.origin, "checks": checks})
+            self._emit(vault_events.SnapshotCertified(step=anchor.step, origin=anchor.origin, checks=checks))
         if safe is None:
             return
         self.ever = True
         # A vault that was started late lacks the earlier keys.
         if not self._has_reported_safe and all(rank.find(safe) is not None for rank in ranks):
             self._has_reported_safe = True
-            self._emit("safe", {"step": safe.step})
+            self._emit(vault_events.FirstSnapshotSafe(step=safe.step))
         self.report_forced(safe, ranks)
 
     def report_forced(self, safe: Key, ranks: Collection[LocalRank]) -> None:
         """Report the safe key if a worker has forced its step."""
         if safe != self._forced_safe and any(rank.forced_step == safe.step for rank in ranks):
             self._forced_safe = safe
-            self._emit("forced_safe", {"step": safe.step})
+            self._emit(vault_events.ForcedSnapshotSafe(step=safe.step))

@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from functools import partial
 
+from lmres.gemini import vault_events
 from lmres.gemini.memory import Segment, digest_of
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.budget import RankNeed
@@ -313,7 +314,7 @@ class LocalRank:
             self.memory.clear(buffer)
             if error is not None:
                 reason = f"the digest of {key} could not be computed: {error}"
-                self._services.emit("problem", {"rank": self.rank, "reason": reason})
+                self._services.emit(vault_events.OperationFailed(rank=self.rank, reason=reason))
         elif "shared" in parts:
             self._seal(buffer, key, message, shared=parts["shared"], own=parts["own"])
         else:

@@ -18,6 +18,7 @@ from dataclasses import asdict, replace
 from functools import partial
 
 from lmres.errors import VaultError
+from lmres.gemini import vault_events
 from lmres.gemini.memory import SegmentPool
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.messages import VaultMessage, VaultOptions
@@ -68,10 +69,10 @@ class Reception:
         listener.setblocking(False)
         self._services.loop.watch(listener, partial(self._accept, listener))
 
-    def emit(self, kind: str, fields: dict[str, object]) -> None:
+    def emit(self, event: vault_events.VaultEvent) -> None:
         """Send an event to the agent, if one is connected."""
         if self._agent is not None:
-            self._agent.send(messages.Event(kind, {"generation": self._core.generation, **fields}))
+            self._agent.send(vault_events.to_message(event, self._core.generation))
 
     @property
     def away_s(self) -> float:
@@ -150,7 +151,7 @@ class Reception:
             channel.refuse(f"this vault belongs to the run {options.run_id!r}, not to {message.run_id!r}")
         else:
             self._vaults[channel] = message.node_id
-            channel.on_message = self._handle_vault
+            channel.switch_handlers(on_message=self._handle_vault, on_close=self._vault_gone)
             channel.send(messages.VaultWelcome(options.node_id, self._parts_port, options.copy_address))
 
     def _handle_vault(self, channel: VaultChannel, message: VaultMessage) -> None:
@@ -232,8 +233,7 @@ class Reception:
         if self._agent is not None:
             self._agent.close("another agent connected")
         self._agent = channel
-        channel.on_message = self._handle_agent
-        channel.on_close = self._agent_gone
+        channel.switch_handlers(on_message=self._handle_agent, on_close=self._agent_gone)
         port = self._control.getsockname()[1]
         channel.send(messages.AgentWelcome(pid=os.getpid(), address=wanted.address, port=port))
         return ""

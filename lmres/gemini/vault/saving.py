@@ -8,7 +8,7 @@
 4. An order to set aside names several directories. They are tried in turn, until one takes all snapshots. Each has a
    thread and a time limit for itself, since it may never answer.
 5. Only the first directory relies on other nodes for shared parts. They may not have come to the later ones.
-6. The events ``saved`` and ``set_aside`` report the result, with a problem if there was one.
+6. The events ``SaveFinished`` and ``SetAsideFinished`` report the result, with a problem if there was one.
 7. In a *rescue* no plan can come. The vault makes the orders to set aside itself, and carries them out in turn.
 """
 
@@ -19,6 +19,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
 
+from lmres.gemini import vault_events
 from lmres.gemini.files import layout
 from lmres.gemini.files.job import FINISH, STOP, SnapshotToWrite, WriteJob, WriteReason
 from lmres.gemini.protocol.coordinator import GroupVerdict
@@ -69,7 +70,7 @@ class Saver:
         def report(problem: str) -> None:
             if problem:
                 self.services.log(f"{key} could not be saved: {problem}")
-            self.services.emit("saved", {"step": key.step, "origin": key.origin, "problem": problem})
+            self.services.emit(vault_events.SaveFinished(step=key.step, origin=key.origin, problem=problem))
 
         def missing() -> list[int]:
             return sorted(wanted - {copy.rank for copy in self.copies() if copy.key == key})
@@ -91,8 +92,14 @@ class Saver:
         """Start to write a state that the run goes on without."""
 
         def report(directory: str, problem: str) -> None:
-            state = {"step": order.key.step, "origin": order.key.origin, "ranks": list(order.ranks)}
-            self.services.emit("set_aside", {**state, "directory": directory, "problem": problem})
+            finished = vault_events.SetAsideFinished(
+                step=order.key.step,
+                origin=order.key.origin,
+                ranks=list(order.ranks),
+                directory=directory,
+                problem=problem,
+            )
+            self.services.emit(finished)
             if self._rescues and self._rescues[0] is order:
                 self._rescue_next(self._rescues[1:])
             self.services.changed()

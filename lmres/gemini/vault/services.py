@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from lmres.gemini import vault_events
 from lmres.gemini.memory import PartIndex, SegmentPool
 from lmres.gemini.protocol.messages import VaultOptions
 from lmres.gemini.vault.copy_rate import CopyRate
@@ -27,7 +28,7 @@ class Services:
     restoring_own: Threads
     scanning: Threads
     writing: Threads
-    emit: Callable[[str, dict[str, object]], None]
+    emit: Callable[[vault_events.VaultEvent], None]
     changed: Callable[[], None]
     log: Callable[[str], None]
     copy_rate: CopyRate

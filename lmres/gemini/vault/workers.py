@@ -9,6 +9,7 @@ import os
 import time
 from functools import partial
 
+from lmres.gemini import vault_events
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.inventory import Key
 from lmres.gemini.protocol.messages import VaultMessage
@@ -35,8 +36,7 @@ class WorkerLink:
         with contextlib.suppress(OSError):  # on an old kernel only the socket shows it
             self._pidfd = linux.pidfd_open(pid)
             services.loop.watch(self._pidfd, self._died)
-        channel.on_message = self._receive
-        channel.on_close = self._closed
+        channel.switch_handlers(on_message=self._receive, on_close=self._closed)
         rank.attach(self, core.generation)
         self.send(messages.Schedule(core.coordinator.verdict.steps))
         core.changed()
@@ -88,7 +88,9 @@ class WorkerLink:
             case messages.Flush():
                 self._flush(Key(message.step, core.generation))
             case messages.Overdue():
-                self._services.emit("overdue", {"rank": rank.rank, "steps": message.steps, "work_s": message.work_s})
+                self._services.emit(
+                    vault_events.SnapshotOverdue(rank=rank.rank, steps=message.steps, work_s=message.work_s)
+                )
             case messages.Await():
                 self.awaits = True
                 core.answer_workers()

@@ -100,6 +100,13 @@ class VaultChannel:
         self.sock.setblocking(False)
         self.loop.watch(self.sock, self._ready)
 
+    def switch_handlers(
+        self, *, on_message: Callable[[VaultChannel, VaultMessage], None], on_close: Callable[[VaultChannel, str], None]
+    ) -> None:
+        """Replace both callbacks, once the first message has identified the client."""
+        self.on_message = on_message
+        self.on_close = on_close
+
     def send(self, message: VaultMessage, fds: Sequence[int] = ()) -> None:
         """Send a message as soon as the other end reads. The caller still owns the descriptors and may close them."""
         if self.closed or not self._is_heard:

@@ -19,11 +19,11 @@ import subprocess
 import threading
 import time
 import uuid
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
 
 from lmres.errors import LmresError, StoreError, StoreLost
+from lmres.gemini import vault_events
 from lmres.gemini.protocol.inventory import Key
 from lmres.link.environment import CHECKPOINT_VARIABLE, WATCH_VARIABLE
 from lmres.link.messages import LinkMessage, Losses
@@ -128,13 +128,13 @@ class ControlLoop:
             on_note=self._on_worker_note,
             on_error=self.fail,
             on_out_of_memory=lambda: self._vault.squeeze() if self._vault is not None else None,
+            own_processes=self._own_processes,
         )
         self._vault: VaultController | None = None
         if Checkpointing.of(policy).enabled:
             self._vault = VaultController(
                 context, on_event=self._on_vault_event, why_killed=workers.faults.why_killed, step=lambda: workers.step
             )
-        workers.faults.own_processes = self._own_processes
         self._detectors = Detectors(context, workers)
         self._port = MasterPort(options.ports)
         self._restarts_left: int | None = None
@@ -173,13 +173,14 @@ class ControlLoop:
         if isinstance(message, Losses):
             self._losses = with_losses(self._losses, worker.place.generation, message)
 
-    def _on_vault_event(self, kind: str, fields: Mapping[str, Any]) -> None:
+    def _on_vault_event(self, event: vault_events.VaultEvent) -> None:
         """Handle an event of the vault, in the vault's thread."""
-        self._reporter.vault_event(kind, fields)
-        if kind == "corruption":
-            self._detectors.report_corruption(fields)
-        elif kind == "forced_safe":
-            self.workers.faults.note_safe(fields["step"])
+        self._reporter.vault_event(event)
+        match event:
+            case vault_events.CorruptionFound():
+                self._detectors.report_corruption(event)
+            case vault_events.ForcedSnapshotSafe():
+                self.workers.faults.note_safe(event.step)
 
     # -- torch's main thread ------------------------------------------------------------------------------------------
 

@@ -38,11 +38,14 @@ class EventLog:
         self._failed = False
         self._full = False
         self._destination = "null"
-        self.listeners: list[Callable[[Mapping[str, object]], None]] = []
-        """They get each event, too. They must return at once and never raise."""
+        self._listeners: list[Callable[[Mapping[str, object]], None]] = []
         self._common: Mapping[str, object] = {}
         self._thread = threading.Thread(target=self._run, name="lmres-events", daemon=True)
         self._thread.start()
+
+    def add_listener(self, listener: Callable[[Mapping[str, object]], None]) -> None:
+        """Also pass each later event to ``listener``, which must not block or raise."""
+        self._listeners.append(listener)
 
     def send_to(self, destination: str) -> None:
         """Name torch's event handler, from ``--event-log-handler``."""
@@ -55,7 +58,7 @@ class EventLog:
     def emit(self, event: str, generation: int, **fields: object) -> None:
         """Queue one event. ``fields`` are JSON values."""
         record = {"time": time.time(), "event": event, **self._own, "generation": generation, **self._common, **fields}
-        for listener in self.listeners:
+        for listener in self._listeners:
             listener(record)
         try:
             self._queue.put_nowait(record)

@@ -63,16 +63,19 @@ class NodeFaults:
         *,
         should_run: Callable[[WorkerProcess], bool],
         on_out_of_memory: Callable[[], None],
+        own_processes: Callable[[], Mapping[str, int | None]],
     ) -> None:
-        """``should_run``: False for a worker that was asked to end, so that its end is no fault."""
+        """``should_run``: False for a worker that was asked to end, so that its end is no fault.
+
+        ``own_processes`` returns the pids of the lmres processes on this host, by their names in messages.
+        """
         self.evidence: tuple[Evidence, ...] = ()
         self.banned: tuple[Banned, ...] = ()
         self._context = context
         self._memory = memory
         self._should_run = should_run
         self._on_out_of_memory = on_out_of_memory
-        self.own_processes: Callable[[], Mapping[str, int | None]] = lambda: {"agent": os.getpid()}
-        """Returns the pids of the processes of lmres on this host, by their names in messages."""
+        self._own_processes = own_processes
         self._oom = OomWatch()
         self._lock = threading.Lock()
         self._generation = 0
@@ -130,7 +133,7 @@ class NodeFaults:
 
     def own_memory(self) -> str:
         """Return how much memory the processes of lmres hold on this host, in words."""
-        pids = self.own_processes()
+        pids = self._own_processes()
         sizes = {name: anonymous_bytes(pid) if pid is not None else 0 for name, pid in pids.items()}
         if (vault := pids.get("vault")) is not None:
             sizes["vault"] += segment_bytes(vault)

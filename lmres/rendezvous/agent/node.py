@@ -66,7 +66,7 @@ class AgentNode:
         self._usable: tuple[str, ...] = ()
         self._life = Lifecycle(self.policy.recovery.leave_within_s)
         if (notifier := extensions.notifier) is not None:
-            self.events.listeners.append(lambda event: notifier.add_event(event, self._run_token))
+            self.events.add_listener(lambda event: notifier.add_event(event, self._run_token))
 
     @property
     def generation(self) -> int:
@@ -120,7 +120,7 @@ class AgentNode:
         log.info("this agent is %s; its events are in %s%s", self.node_id, folder / "events.jsonl", role)
         self._metrics = self._extensions.start_metrics(self.node_id, connection.address)
         if self._metrics is not None:
-            self.events.listeners.append(self._metrics.add_event)
+            self.events.add_listener(self._metrics.add_event)
         if options.max_nodes > 1 and not os.environ.get(_GLOO) and (interface := gloo_interface(connection.address)):
             log.debug("the name of this host does not lead to its network, so workers get %s=%s", _GLOO, interface)
             os.environ[_GLOO] = interface

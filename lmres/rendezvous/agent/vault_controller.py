@@ -13,12 +13,14 @@ import logging
 import queue
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import Any
+
+from msgspec.structs import asdict
 
 from lmres.errors import LmresError, VaultError
-from lmres.gemini.client.agent import END_S, SOCKET_NAME, Vault
+from lmres.gemini import vault_events
+from lmres.gemini.client.agent import END_S, SOCKET_NAME, EventHandler, Vault
 from lmres.gemini.files.layout import run_folder, step_folder
 from lmres.gemini.protocol.inventory import Copy, Doubt, Holdings, Key, topology_text
 from lmres.gemini.protocol.limits import write_limit_s
@@ -72,7 +74,7 @@ class VaultController:
         self,
         context: AgentContext,
         *,
-        on_event: Callable[[str, Mapping[str, Any]], None],
+        on_event: EventHandler,
         why_killed: Callable[[int], str] = lambda _: "",
         step: Callable[[], int | None] = lambda: None,
     ) -> None:
@@ -266,22 +268,27 @@ class VaultController:
                 log.exception("an order to the vault failed")
                 self._report_problem(repr(error))
 
-    def _on_vault_event(self, kind: str, fields: Mapping[str, Any]) -> None:
+    def _on_vault_event(self, event: vault_events.VaultEvent) -> None:
         """Pass on an event of the vault, in the vault's thread."""
-        self._had_state = self._had_state or kind in ("safe", "restored")
-        order = self._save_order
-        if kind == "saved" and order is not None and (order.step, order.origin) == (fields["step"], fields["origin"]):
-            self._report_saved(str(fields["problem"]))  # an earlier order may finish late
-        elif kind == "died":
-            self._report_saved("the vault has died and its snapshots are lost")
-            self._orders.put(self._check)
-        elif kind == "set_aside":
-            self._report_set_aside(fields)
-        elif kind == "listed":
-            self._orders.put(self._report_listed)
-        elif kind == "safe":  # the first one, for which the log waits
-            self._orders.put(self._check)
-        self._on_event(kind, fields)
+        match event:
+            case vault_events.FirstSnapshotSafe():
+                self._had_state = True
+                self._orders.put(self._check)  # the log waits for a status with a safe step
+            case vault_events.SnapshotRestored():
+                self._had_state = True
+            case vault_events.SaveFinished():
+                order = self._save_order
+                # An earlier order may finish late.
+                if order is not None and (order.step, order.origin) == (event.step, event.origin):
+                    self._report_saved(event.problem)
+            case vault_events.VaultDied():
+                self._report_saved("the vault has died and its snapshots are lost")
+                self._orders.put(self._check)
+            case vault_events.SetAsideFinished():
+                self._report_set_aside(event)
+            case vault_events.CheckpointsListed():
+                self._orders.put(self._report_listed)
+        self._on_event(event)
 
     def _start(self) -> None:
         """Start a vault if it is time to, and give it the orders of the last one."""
@@ -371,19 +378,24 @@ class VaultController:
         try:
             self._supervisor.living().set_aside(order)
         except LmresError as error:
-            fields = {**order.key._asdict(), "ranks": list(order.ranks), "directory": directories[0]}
-            self._report_set_aside({**fields, "problem": str(error)})
+            failure = vault_events.SetAsideFinished(
+                step=order.key.step,
+                origin=order.key.origin,
+                ranks=list(order.ranks),
+                directory=directories[0],
+                problem=str(error),
+            )
+            self._report_set_aside(failure)
 
-    def _report_set_aside(self, fields: Mapping[str, Any]) -> None:
+    def _report_set_aside(self, event: vault_events.SetAsideFinished) -> None:
         context = self._context
-        values = {name: fields[name] for name in ("step", "origin", "ranks", "directory", "problem")}
-        key = Key(fields["step"], fields["origin"])
-        directory = fields["directory"]
+        key = Key(event.step, event.origin)
+        directory = event.directory
         folder = step_folder(run_folder(directory, context.vault_name(self._supervisor.group)), key)
-        context.events.emit("checkpoint_set_aside", self._newest, folder=str(folder), **values)
-        what = f"the state of step {key.step} ({ranks(fields['ranks'])})"
-        if fields["problem"]:
-            log.error("%s could not be set aside in files: %s", what, fields["problem"])
+        context.events.emit("checkpoint_set_aside", self._newest, folder=str(folder), **asdict(event))
+        what = f"the state of step {key.step} ({ranks(event.ranks)})"
+        if event.problem:
+            log.error("%s could not be set aside in files: %s", what, event.problem)
         elif directory == durable_directory(context.policy):
             log.warning("%s is set aside in %s", what, folder)
         else:
@@ -444,7 +456,7 @@ class VaultController:
         step = self._step()
         status = self._supervisor.ask()
         if status is None:
-            return  # ``ask`` has killed it, which leads to the event ``died``
+            return  # ``ask`` has killed it, which leads to the event ``VaultDied``
         copies = status["copies"]
         durable = status["durable"]
         safe = status["safe"]
@@ -486,7 +498,7 @@ class VaultController:
     def _report_problem(self, reason: str) -> None:
         if reason != self._problem:
             self._problem = reason
-            self._on_event("problem", {"reason": reason})
+            self._on_event(vault_events.OperationFailed(reason=reason))
 
 
 class _PlanOrders:

@@ -1,19 +1,20 @@
 """Keep a vault process running on this node: start or adopt one, check it, and replace one that has died.
 
 A vault that has died, is stopped or sends nonsense interrupts the protection, never the training. The loss of
-protection is reported once when it begins (``gone``), and once more if the vaults keep dying. Its return is reported
-when a new vault holds a safe state (``back``).
+protection is reported once when it begins (``VaultUnavailable``), and once more if the vaults keep dying. Its return is
+reported when a new vault holds a safe state (``ProtectionResumed``).
 """
 
 import contextlib
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
 
 from lmres.errors import VaultError
-from lmres.gemini.client.agent import END_S, Vault
+from lmres.gemini import vault_events
+from lmres.gemini.client.agent import END_S, EventHandler, Vault
 from lmres.gemini.protocol.messages import VaultOptions
 from lmres.gemini.protocol.retention import Retention
 from lmres.policy import paths
@@ -36,8 +37,8 @@ class VaultSupervisor:
     """Keeps one vault process running. Its methods may wait for the vault, so only one thread may call them."""
 
     context: AgentContext
-    on_event: Callable[[str, Mapping[str, Any]], None]
-    """Is called in the vault's thread. It also gets ``died`` for each vault that dies."""
+    on_event: EventHandler
+    """Is called in the vault's thread. It also gets ``VaultDied`` for each vault that dies."""
     why_killed: Callable[[int], str]
     """Returns the evidence that the kernel killed a process to free memory, or an empty string."""
 
@@ -137,25 +138,25 @@ class VaultSupervisor:
         if vault is not None:
             vault.end(timeout_s)
 
-    def _on_vault_event(self, kind: str, fields: Mapping[str, Any]) -> None:
-        if kind == "gone":
-            why = self.why_killed(fields["pid"]) if fields["killed"] else ""
-            self._report_loss(1, f"{why or fields['reason']}. A new vault is started and training continues")
-            if self._retry.is_hopeless(now_ms()):
-                self._report_loss(2, f"{self._retry.starts} vaults have died in a row. {STAYS_OFF}")
-            self.on_event("died", fields)
-            return
-        if kind == "detour":
-            self.detour = DETOUR.format(fields["reason"])
-        if kind == "safe" and self._reported_loss:
-            self._reported_loss = 0
-            self.on_event("back", {"reason": f"a new vault protects the state, from step {fields['step']} on"})
-        self.on_event(kind, fields)
+    def _on_vault_event(self, event: vault_events.VaultEvent) -> None:
+        match event:
+            case vault_events.VaultDied():
+                why = self.why_killed(event.pid) if event.killed else ""
+                self._report_loss(1, f"{why or event.reason}. A new vault is started and training continues")
+                if self._retry.is_hopeless(now_ms()):
+                    self._report_loss(2, f"{self._retry.starts} vaults have died in a row. {STAYS_OFF}")
+            case vault_events.CopyNetworkFailed():
+                self.detour = DETOUR.format(event.reason)
+            case vault_events.FirstSnapshotSafe() if self._reported_loss:
+                self._reported_loss = 0
+                reason = f"a new vault protects the state, from step {event.step} on"
+                self.on_event(vault_events.ProtectionResumed(reason=reason))
+        self.on_event(event)
 
     def _report_loss(self, level: int, reason: str) -> None:
         if level > self._reported_loss:
             self._reported_loss = level
-            self.on_event("gone", {"reason": reason})
+            self.on_event(vault_events.VaultUnavailable(reason=reason))
 
 
 def durable_directory(policy: Policy) -> str | None:

@@ -14,6 +14,7 @@ If the thread that decides dies, the workers are stopped and the agent ends.
 import functools
 import logging
 import math
+import os
 import signal
 import threading
 import time
@@ -104,10 +105,11 @@ class WorkerGroup:
         on_note: Callable[[WorkerProcess, messages.LinkMessage], None],
         on_error: Callable[[BaseException], None],
         on_out_of_memory: Callable[[], None] = lambda: None,
+        own_processes: Callable[[], Mapping[str, int | None]] = lambda: {"agent": os.getpid()},
     ) -> None:
         """``token`` marks the workers' environment. ``on_note`` gets each message of a worker, after this class, and
         ``on_error`` the error that has ended one of the threads. ``on_out_of_memory`` is called when the kernel has
-        killed a process of this agent to free memory."""
+        killed a process of this agent to free memory. ``own_processes``: see ``NodeFaults``."""
         self._context = context
         self._on_note = on_note
         self._on_error = on_error
@@ -129,7 +131,13 @@ class WorkerGroup:
             forks=forks,
         )
         self._memory = MemoryWatch(self.monitor.workers)
-        self.faults = NodeFaults(context, self._memory, should_run=self._should_run, on_out_of_memory=on_out_of_memory)
+        self.faults = NodeFaults(
+            context,
+            self._memory,
+            should_run=self._should_run,
+            on_out_of_memory=on_out_of_memory,
+            own_processes=own_processes,
+        )
         self._now = _Generation(0, 0, PauseCoordinator(context, self.monitor, 0, expected=0, restored_step=0))
         self._own_checkpoints = OwnCheckpointWatch(context)
         self._device_memory = DeviceMemory()

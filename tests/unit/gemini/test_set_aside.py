@@ -36,7 +36,7 @@ def test_the_next_directory_is_tried_if_one_hangs_and_gets_the_shared_part(tmp_p
             options=SimpleNamespace(run_id="run", durable_directory=hung, retention=Retention()),
             contents=SimpleNamespace(reading=lambda _: nullcontext(SimpleNamespace(segment=segment))),
             changed=lambda: None,
-            emit=lambda _, fields: events.append(fields),
+            emit=events.append,
         )
         saver = Saver(services, KnownFiles(), announcer=None, copies=lambda: [copy_of(2), copy_of(3)], round_s=None)
         saver.set_aside(order)
@@ -45,7 +45,7 @@ def test_the_next_directory_is_tried_if_one_hangs_and_gets_the_shared_part(tmp_p
         answers.set()
         calls.get(timeout=BOUND_S)()
         timers[1]()
-    assert [(event["directory"], event["problem"]) for event in events] == [(spare, "")]
+    assert [(event.directory, event.problem) for event in events] == [(spare, "")]
     assert [(image.rank, "shared" in image.has) for image in layout.scan(spare, "run").copies] == [
         (2, True),
         (3, False),

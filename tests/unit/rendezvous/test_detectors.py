@@ -6,7 +6,10 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
+from lmres.gemini import vault_events
+from lmres.gemini.protocol.inventory import Key
 from lmres.rendezvous.agent.detectors.detectors import Detectors
 from lmres.rendezvous.protocol.plan import Cause
 from lmres.rendezvous.protocol.planner import corruption
@@ -14,7 +17,9 @@ from tests.contract.agent_kit import ME, context
 
 OUTCOME: Any = SimpleNamespace(plan=None, look=None, slot=0)
 PLAN = SimpleNamespace(generation=3, origin=3, from_generation=2)
-FOUND = {"check": "state", "origin": 3, "then": 0}
+FOUND = vault_events.CorruptionFound(
+    check="state", key=Key(5, 3), groups=((0,), (1,)), ranks=(), what="", trusted=Key(4, 3), then=3, step=5, origin=3
+)
 
 
 class Bench:
@@ -58,14 +63,15 @@ def test_a_finding_waits_for_the_control_thread(monkeypatch: pytest.MonkeyPatch)
 def test_a_finding_of_an_old_generation_is_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     bench = Bench()
     monkeypatch.setattr(corruption, "charges", lambda found, **more: pytest.fail("not asked"))
-    bench.detectors.report_corruption({**FOUND, "origin": 2})
+    bench.detectors.report_corruption(replace(FOUND, origin=2))
     bench.detectors.follow(OUTCOME)
     assert bench.evidence == [] and bench.events == []
 
 
-def test_a_finding_that_can_not_be_judged_is_reported_once() -> None:
+def test_a_finding_that_can_not_be_judged_is_reported_once(monkeypatch: pytest.MonkeyPatch) -> None:
     bench = Bench()
+    monkeypatch.setattr(corruption, "charges", Mock(side_effect=IndexError))
     for _ in range(2):
-        bench.detectors.report_corruption({"nothing": "of use"})
+        bench.detectors.report_corruption(FOUND)
         bench.detectors.follow(OUTCOME)
     assert [(e["event"], e["parts"]) for e in bench.events] == [("protection_off", ["corruption"])]

@@ -14,6 +14,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import partial
 
+from lmres.gemini import vault_events
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.inventory import Copy, Key
 from lmres.gemini.protocol.messages import Assignment, VaultMessage, VaultPeer
@@ -182,7 +183,7 @@ class CopyAnnouncer:
             reasons = [
                 f"{peer.node_id}: {holder.excluded}" for peer, holder in self._holders.items() if holder.excluded
             ]
-            self._services.emit("copies", {"held": held, "wanted": wanted, "reason": "; ".join(reasons)})
+            self._services.emit(vault_events.CopyCountChanged(held=held, wanted=wanted, reason="; ".join(reasons)))
         self._reported = held, wanted
         if any(not holder.link.up and not holder.excluded for holder in self._holders.values()):
             self._services.loop.after(0.5, self._check_peers)

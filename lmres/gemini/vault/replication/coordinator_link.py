@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 
 import msgspec
 
+from lmres.gemini import vault_events
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.calm import CalmKeys
 from lmres.gemini.protocol.certify import Certifier, LearnedChecks
@@ -206,9 +207,14 @@ class CoordinatorLink:
             then = origin if found.then is None else found.then
             fields = {**msgspec.to_builtins(found), "step": step, "origin": origin, "then": then}
             self._services.log(f"replicas differ: {fields}")
-            self._services.emit("corruption", fields)
+            self._services.emit(msgspec.convert(fields, vault_events.CorruptionFound))
         while certifier is not None and certifier.group.coverage:
-            self._services.emit("covered", msgspec.to_builtins(certifier.group.coverage.pop(0)))
+            covered = certifier.group.coverage.pop(0)
+            self._services.emit(
+                vault_events.CheckCoverageChanged(
+                    check=covered.check, ranks=covered.ranks, alone=covered.alone, reason=covered.reason
+                )
+            )
         while coordinator.files.news:
             item = coordinator.files.news.pop(0)
             if item.in_files is None:
@@ -218,14 +224,13 @@ class CoordinatorLink:
             if item.problem:
                 failed = f"checkpoints cannot be written ({item.node_id}: {item.problem})"
                 reason = f"{failed}. Training goes on, {newest} complete in files, and each later checkpoint is tried"
-                self._services.emit("problem", {"reason": reason})
+                self._services.emit(vault_events.OperationFailed(reason=reason))
             else:
                 directory = self._services.options.durable_directory
-                self._services.emit(
-                    "files_back", {"reason": f"checkpoints are written again: {newest} complete in {directory}"}
-                )
+                reason = f"checkpoints are written again: {newest} complete in {directory}"
+                self._services.emit(vault_events.CheckpointsResumed(reason=reason))
         while coordinator.not_kept:
-            self._services.emit("not_kept", {"step": coordinator.not_kept.pop(0)})
+            self._services.emit(vault_events.CheckpointMissed(step=coordinator.not_kept.pop(0)))
 
     def send_verdict(self, verdict: GroupVerdict, to: Sequence[VaultChannel]) -> None:
         """Send a new verdict to all vaults. If it is not new, send it only to ``to``."""

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass
 from functools import partial
 
+from lmres.gemini import vault_events
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.messages import VaultMessage, VaultPeer
 from lmres.gemini.vault.replication.transfer import Puller, PullLimits
@@ -128,6 +129,6 @@ def puller_for(services: Services, address: str, port: int, copy_address: str | 
         secret=services.secret,
         limits=PullLimits(total_s=math.inf) if is_limited else PullLimits(),
         copy_address=options.copy_address and copy_address,
-        on_detour=lambda why: services.loop.call(partial(services.emit, "detour", {"reason": why})),
+        on_detour=lambda why: services.loop.call(partial(services.emit, vault_events.CopyNetworkFailed(reason=why))),
         is_copy=is_copy,
     )

@@ -11,9 +11,10 @@ Without a policy, or with ``detection.enabled: false``, all methods do nothing.
 
 import logging
 import queue
-from collections.abc import Mapping
-from typing import Any
 
+import msgspec
+
+from lmres.gemini import vault_events
 from lmres.rendezvous.agent.context import AgentContext, now_ms
 from lmres.rendezvous.agent.detectors.hang_monitor import HangMonitor
 from lmres.rendezvous.agent.detectors.health_monitor import HealthMonitor, PairChecks
@@ -37,7 +38,7 @@ class Detectors:
         self._context = context
         self._worker_group = worker_group
         self.is_on = context.attach and context.policy.detection.enabled
-        self._corruption: queue.SimpleQueue[tuple[int, Mapping[str, Any]]] = queue.SimpleQueue()
+        self._corruption: queue.SimpleQueue[tuple[int, vault_events.CorruptionFound]] = queue.SimpleQueue()
         self._judge_works = True
         self._health_monitor = HealthMonitor(context, worker_group)
         self._pair_checks = PairChecks(context, worker_group, self._health_monitor)
@@ -84,7 +85,7 @@ class Detectors:
         if self._hang_monitor is not None:
             self._hang_monitor.follow(outcome)
 
-    def report_corruption(self, found: Mapping[str, Any]) -> None:
+    def report_corruption(self, found: vault_events.CorruptionFound) -> None:
         """Accept a report of this node's vault that replicas differ. Called in the vault's thread.
 
         The control thread judges it after the next round, because only that thread may use the records.
@@ -99,11 +100,11 @@ class Detectors:
             (at_ms, found), view = self._corruption.get(), context.agent.own
             try:
                 plan = view.newest_plan()
-                if plan is None or plan.generation != generation or plan.origin != found["origin"]:
+                if plan is None or plan.generation != generation or plan.origin != found.origin:
                     continue  # the report belongs to an older generation
                 size, acts = context.local_world_size, context.policy.detection.corruption.action == "replace"
                 charges = corruption.charges(
-                    found, view=view, plan=plan, me=context.me, local_world_size=size, replace=acts
+                    msgspec.to_builtins(found), view=view, plan=plan, me=context.me, local_world_size=size, replace=acts
                 )
                 for charge in charges:
                     self._worker_group.faults.add(charge.cause, at_ms, charge=charge)

@@ -6,9 +6,8 @@ for ``lmres status``. The control thread, the monitor of the workers and the thr
 
 import logging
 import threading
-from collections.abc import Mapping
-from typing import Any
 
+from lmres.gemini import vault_events
 from lmres.gemini.protocol.limits import size_text
 from lmres.gemini.protocol.pace import PaceRules
 from lmres.link.messages import CannotSeek, FirstStep, LinkMessage, NotFinite, ProtectionLost, SnapshotTaken
@@ -105,20 +104,23 @@ class Coverage:
                     exposure.end(f"rank {rank}: {message.reason}")
             self._publish()
 
-    def vault_event(self, kind: str, fields: Mapping[str, Any]) -> None:
+    def vault_event(self, event: vault_events.VaultEvent) -> None:
         with self._lock:
             exposure = self._exposure
-            reason = str(fields.get("reason", ""))
-            if kind in ("gone", "back"):  # a vault outlives generations
-                self._no_vault = reason if kind == "gone" else ""
+            match event:  # a vault outlives generations
+                case vault_events.VaultUnavailable():
+                    self._no_vault = event.reason
+                case vault_events.ProtectionResumed():
+                    self._no_vault = ""
             if exposure is None:
                 return
-            if kind in ("gone", "refused"):
-                exposure.end(reason)
-            elif kind == "back":
-                exposure.resume()
-            elif kind == "problem":
-                exposure.suspect(reason)
+            match event:
+                case vault_events.VaultUnavailable() | vault_events.NoMemoryForState():
+                    exposure.end(event.reason)
+                case vault_events.ProtectionResumed():
+                    exposure.resume()
+                case vault_events.OperationFailed():
+                    exposure.suspect(event.reason)
             self._publish()
 
     def look(self, worker_group: WorkerGroup, keeping: VaultSummary | None, now_ms: int) -> None:

@@ -48,7 +48,7 @@ class QueuedOutput(io.RawIOBase):
 
     def __init__(self, descriptor: int, name: str) -> None:
         self.name = name
-        self.on_dropped: OnDropped = lambda name, lines: None
+        self._on_dropped: OnDropped = lambda name, lines: None
         self._descriptor = descriptor
         self._pid = os.getpid()
         self._changed = threading.Condition(threading.RLock())
@@ -80,13 +80,17 @@ class QueuedOutput(io.RawIOBase):
                 self._dropped += text.count(b"\n")
         return len(text)
 
+    def set_drop_handler(self, on_dropped: OnDropped) -> None:
+        """Set the callback for dropped lines. The output is created before the agent that handles them."""
+        self._on_dropped = on_dropped
+
     def report_dropped(self) -> None:
         """Report the lines that were dropped since the last report, if there are any."""
         with self._changed:
             lines, self._dropped = self._dropped, 0
         if lines:
             log.warning("dropped %s of this agent's %s, because nothing read it", counted(lines, "line"), self.name)
-            self.on_dropped(self.name, lines)
+            self._on_dropped(self.name, lines)
 
     def finish(self, stream: TextIO) -> None:
         """Wait until all that was given to the stream is written."""
@@ -183,7 +187,7 @@ def setup_logging(level: str) -> None:
 def when_dropped(call: OnDropped) -> None:
     """Call this when output flows again after lines were dropped, and in ``report_dropped``."""
     for output in _outputs:
-        output.on_dropped = call
+        output.set_drop_handler(call)
 
 
 def report_dropped() -> None:

@@ -12,9 +12,9 @@ import threading
 from collections.abc import Mapping
 from typing import Any
 
-import msgspec
 from msgspec.structs import asdict
 
+from lmres.gemini import vault_events
 from lmres.gemini.files.damage import Damage, skipped
 from lmres.link import messages
 from lmres.rendezvous.agent.context import AgentContext, now_ms, of_rank
@@ -46,6 +46,7 @@ OVERDUE = (
 IN_RESERVE = "this node is now out of use until a slot has no other node, or until 'lmres readmit %s': %s"
 OUT_OF_USE = "this node is now out of use until it is readmitted with 'lmres readmit %s': %s"
 _FAILED_CHECKS = ("the replay failed", "its state cannot be digested")
+_NO_RANK = -1
 _LOG_LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING}
 
 
@@ -276,52 +277,58 @@ class AgentReporter:
             if text and self.is_new(name):
                 log.warning("%s", text)
 
-    def vault_event(self, kind: str, fields: Mapping[str, Any]) -> None:
+    def vault_event(self, event: vault_events.VaultEvent) -> None:
         """Report an event of the vault. Runs in the thread of the vault."""
         generation = self._agent.generation
         emit = self._events.emit
-        self._coverage.vault_event(kind, fields)
-        self._skipped.vault_event(kind, fields)
-        if kind in ("problem", "gone", "refused"):
-            reason = str(fields.get("reason", fields))
-            level = logging.DEBUG if self._skipped.explains(reason) else logging.WARNING
-            log.log(level, "vault: %s", reason, extra=of_rank(generation, fields.get("rank", -1)))
-            self._events.emit("protection_off", generation, adapter="vault", parts=["checkpoint"], reason=reason)
-        elif kind in ("back", "files_back"):
-            log.info("vault: %s", fields["reason"])
-            emit("protection_armed", generation, adapter="vault", parts=["checkpoint"], reason=fields["reason"])
-        elif kind == "not_removed":  # the state is protected all the same
-            log.warning("vault: %s", fields["reason"])
-        elif kind == "copies":
-            reason = f": {fields['reason']}" if fields.get("reason") else ""
-            log.debug("vault: the state has %s of %s copies%s", fields.get("held"), fields.get("wanted"), reason)
-        elif kind == "verified":
-            emit("checkpoint_verified", generation, **{name: fields.get(name) for name in ("step", "origin", "checks")})
-        elif kind == "saved":
-            emit("checkpoint_saved", generation, **{name: fields.get(name) for name in ("step", "origin", "problem")})
-        elif kind == "not_kept":
-            log.warning(NOT_KEPT, fields["step"])
-        elif kind == "overdue" and self.is_new(kind):
-            log.warning(OVERDUE, fields["rank"], fields["steps"], fields["work_s"])
-        elif kind == "covered":
-            self._covered_note(fields, generation)
-        elif kind == "no_room":
-            reason = f"no memory for older states, such as one that a replay has verified: {fields.get('reason')}"
-            log.warning("vault: %s", reason)
-            self._events.emit("protection_off", generation, adapter="vault", parts=["anchor"], reason=reason)
+        self._coverage.vault_event(event)
+        self._skipped.vault_event(event)
+        match event:
+            case vault_events.OperationFailed(rank=int(rank)):
+                self._report_vault_failure(event.reason, generation, rank)
+            case vault_events.OperationFailed() | vault_events.VaultUnavailable() | vault_events.NoMemoryForState():
+                self._report_vault_failure(event.reason, generation, _NO_RANK)
+            case vault_events.ProtectionResumed() | vault_events.CheckpointsResumed():
+                log.info("vault: %s", event.reason)
+                emit("protection_armed", generation, adapter="vault", parts=["checkpoint"], reason=event.reason)
+            case vault_events.PruningFailed():  # the state is protected all the same
+                log.warning("vault: %s", event.reason)
+            case vault_events.CopyCountChanged():
+                reason = f": {event.reason}" if event.reason else ""
+                log.debug("vault: the state has %s of %s copies%s", event.held, event.wanted, reason)
+            case vault_events.SnapshotCertified():
+                emit("checkpoint_verified", generation, step=event.step, origin=event.origin, checks=event.checks)
+            case vault_events.SaveFinished():
+                emit("checkpoint_saved", generation, step=event.step, origin=event.origin, problem=event.problem)
+            case vault_events.CheckpointMissed():
+                log.warning(NOT_KEPT, event.step)
+            case vault_events.SnapshotOverdue() if self.is_new("overdue"):
+                log.warning(OVERDUE, event.rank, event.steps, event.work_s)
+            case vault_events.CheckCoverageChanged():
+                self._covered_note(event, generation)
+            case vault_events.NoMemoryForAnchors():
+                reason = f"no memory for older states, such as one that a replay has verified: {event.reason}"
+                log.warning("vault: %s", reason)
+                emit("protection_off", generation, adapter="vault", parts=["anchor"], reason=reason)
 
-    def _covered_note(self, fields: Mapping[str, Any], generation: int) -> None:
+    def _report_vault_failure(self, reason: str, generation: int, rank: int) -> None:
+        level = logging.DEBUG if self._skipped.explains(reason) else logging.WARNING
+        log.log(level, "vault: %s", reason, extra=of_rank(generation, rank))
+        self._events.emit("protection_off", generation, adapter="vault", parts=["checkpoint"], reason=reason)
+
+    def _covered_note(self, event: vault_events.CheckCoverageChanged, generation: int) -> None:
         """Report which ranks have a replica to compare their state, or their replays, with."""
-        if fields["check"] == "state":
+        if event.check == "state":
             what = "the state is"
         else:
             what = "replayed parts of the model are"
-        compared, alone = ([self._first_rank + rank for rank in fields[name]] for name in ("ranks", "alone"))
+        compared = [self._first_rank + rank for rank in event.ranks]
+        alone = [self._first_rank + rank for rank in event.alone]
         if compared:
             reason = f"{what} compared between {ranks(compared)}"
             self._events.emit("protection_armed", generation, adapter="vault", parts=["corruption"], reason=reason)
         if alone:
-            why = fields["reason"] or "no other rank holds the same"
+            why = event.reason or "no other rank holds the same"
             reason = f"{what} not compared on {ranks(alone)}: {why}"
             log.debug("vault: %s", reason)
             self._events.emit("protection_off", generation, adapter="vault", parts=["corruption"], reason=reason)
@@ -337,12 +344,13 @@ class SkippedFiles:
         self._told: set[Damage] = set()
         self._restored = 0
 
-    def vault_event(self, kind: str, fields: Mapping[str, Any]) -> None:
+    def vault_event(self, event: vault_events.VaultEvent) -> None:
         with self._lock:
-            if kind == "listed":
-                self._listed = msgspec.convert(fields.get("damage", ()), list[Damage])
-            elif kind == "damaged":
-                self._read.append(msgspec.convert(fields, Damage))
+            match event:
+                case vault_events.CheckpointsListed():
+                    self._listed = event.damage
+                case vault_events.CheckpointDamaged():
+                    self._read.append(Damage(**asdict(event)))
 
     def explains(self, problem: str) -> bool:
         """Return whether this problem of the vault is a file that will be logged here."""
