@@ -22,7 +22,7 @@ def measured(events: Sequence[AgentEvent]) -> tuple[dict[str, float], float | No
     ]
     days = (events[-1].time - events[0].time) / DAY_S if events else 0.0
     if not incidents or days <= 0:
-        raise ConfigError("--events: the newest run in these files had no fault; give --rates instead")
+        raise ConfigError("--events: the newest run in these files had no faults; use --rates instead")
 
     counts: Counter[str] = Counter(traits_of(incident.failure_class).sized_as for incident in incidents)
     rates = {kind: count / days / max(node_counts) for kind, count in counts.items()}

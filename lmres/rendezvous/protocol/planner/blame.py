@@ -91,7 +91,7 @@ def gone_witness(view: View, node: ActiveNode) -> FaultWitness | None:
         if view.member(node.node_id) is not None:
             detail = "its agent was restarted"
         else:
-            detail = "no heartbeat, and its registration can not be read"
+            detail = "no heartbeat, and its registration cannot be read"
         cause = view.cause(node, "node_lost", detail)
     return FaultWitness(weight="primary", revision=revision, cause=cause, slot=node.slot)
 

@@ -32,7 +32,7 @@ from lmres.rendezvous.protocol.view import View
 from lmres.scout.consensus import Opinion, judge, ranks
 from lmres.scout.hangs.localize import Suspect
 
-_DOUBT = "; no state is verified by replay, so the newest one is restored: it is unverified and may contain the error"
+_DOUBT = "; no snapshot was certified by replay, so the newest is restored: it is unverified and may be corrupted"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,11 +50,11 @@ def why_not_compared(policy: Policy) -> str:
     """Return why a run with this policy cannot compare its replicas, or an empty string."""
     if policy.mode == "quorum":
         if policy.quorum.world == "dynamic":
-            return "the program has its state to itself (quorum.world: dynamic)"
+            return "the program manages its own training state (quorum.world: dynamic)"
         return ""
     if Checkpointing.of(policy).enabled:
         return ""
-    return "no states are captured (see checkpoint, workers.resume)"
+    return "snapshots are disabled (see checkpoint.enabled and workers.resume in the policy)"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -102,7 +102,7 @@ def charges(
     if check == "again":
         detail = (
             f"had different parameters or optimizer state than {ranks(correct_ranks)};"
-            " when the steps were repeated, all ranks agreed with the others"
+            " when the steps were repeated, the difference disappeared"
         )
         # The plan of the generation in which the difference was first seen.
         fault_plan = next((p for p in view.plans_after(0) if p.origin == difference.then), plan)
@@ -119,7 +119,7 @@ def charges(
     if check == "cleared":
         if previous_plan is None or replaced is None:
             return ()
-        detail = f"differed in {subject}; the difference is gone since another node has slot {replaced.slot}"
+        detail = f"differed in {subject}; the difference disappeared after another node took slot {replaced.slot}"
         cause = cause_for_rank(replaced.slot * local_world_size, previous_plan, detail)
         return (Charge(cause=cause, reaction=reaction, attributed=True),)
 
@@ -177,12 +177,12 @@ def _suspects(groups: Sequence[Sequence[int]], plan: Plan, local_world_size: int
 
 
 def _once(unsteady: Sequence[int], what: str) -> str:
-    return f"{ranks(unsteady)} got two different results in {what}, and then equal ones; no rank is accused"
+    return f"{ranks(unsteady)} got two different results in {what}, but the mismatch did not recur; no rank is blamed"
 
 
 def _undecided(groups: Sequence[Sequence[int]], what: str, step: int) -> str:
     sides = " against ".join(map(ranks, groups))
-    return f"{sides} in {what}, after step {step}: it is not known which is wrong"
+    return f"mismatch of {sides} in {what}, after step {step}: cannot determine which is wrong"
 
 
 def _replaced(plan: Plan, before: Plan | None) -> ActiveNode | None:
@@ -198,7 +198,7 @@ def _replaced(plan: Plan, before: Plan | None) -> ActiveNode | None:
 def _what(check: str, part: str, not_finite: Sequence[int] = ()) -> str:
     if check in ("state", "again"):
         if not_finite:
-            return "parameters that are not finite"
+            return "non-finite parameters"
         return "parameters or optimizer state"
     module_name, _, _ = part.partition("|")
     return f"the output of {module_name} for the same inputs"

@@ -78,7 +78,7 @@ def decide(
         return Wait(reason=f"the run was stopped: {newest.reason}")
     unreadable = ", ".join(n.node_id for n in newest.active if n.node_id in observed.unreadable)
     if unreadable:  # a live agent repairs its registration with its next heartbeat
-        return Wait(reason=f"the registration of {unreadable} can not be read; waiting to see whether it is alive")
+        return Wait(reason=f"the registration of {unreadable} cannot be read; waiting to see whether it is alive")
 
     spare = vacancies.spare_count(view)
     others_wait = policy.on_no_standby != "fail"
@@ -121,11 +121,11 @@ class RecoveryRules(Facts):
             details += f"; and {counted(len(names) - _MAX_NAMED, 'more node')}"
         location = f" in {self.checkpointing.directory}" if newest is None else ""
         if not self.observed.state_overdue:
-            reason = f"waiting to learn which state there is{location}: {details}"
+            reason = f"waiting for the list of restorable steps{location}: {details}"
             return Wait(reason=reason, for_state=True, freeze=True, unreported=unreported(self.view))
         reason = (
-            f"it is still not known which state there is{location}: {details}; "
-            "start the job again when that is repaired"
+            f"timed out waiting for the list of restorable steps{location}: {details}; "
+            "fix the problem and restart the job"
         )
         if newest is None:
             return _never_started(f"{reason}; {_anew(self)}", ExitCode.INFRASTRUCTURE_LOST)
@@ -191,7 +191,7 @@ def final_files(rules: RecoveryRules, newest: Plan) -> Wait | Plan | None:
     plan = planning.stop_plan(newest, rules.observed.generation_ms, "", ExitCode.SUCCEEDED)
     plan = _with_files(rules, newest, plan, state, steps_made)
     if any(done.has_stopped_itself for done in done_reports):
-        reason = f"{plan.reason}; the program has stopped itself, and the next job continues it"
+        reason = f"{plan.reason}; the program exited before its last step, and the next job resumes it"
         return replace(plan, reason=reason, has_stopped_itself=True)
     has_last_step = plan.recovery_step == steps_made
     return replace(plan, is_finished=has_last_step or None)
@@ -210,19 +210,22 @@ def _never_started(reason: str, code: ExitCode) -> Finished:
 def _anew(rules: RecoveryRules) -> str:
     directory = rules.checkpointing.directory
     option = "--id" if rules.config.is_of_prefix else "--rdzv-id"
-    remedies = f"use another {option} or checkpoint.durable.directory, or move the run's folder out of {directory}"
-    return f"to start anew or from the program's own checkpoint, {remedies}"
+    remedies = f"use another {option} or checkpoint.durable.directory, or move the run's directory out of {directory}"
+    return f"to start from scratch or from the program's own checkpoint, {remedies}"
 
 
 def _refusal(rules: RecoveryRules, why: str) -> str:
     """Return the last message of a new job that can not continue from the files under its id."""
-    return f"the job can not continue from the files under its id, which are untouched; {_anew(rules)}. Cause: {why}"
+    return (
+        "the job cannot resume from the checkpoint files under its id, and left them unchanged; "
+        f"{_anew(rules)}. Cause: {why}"
+    )
 
 
 def _start(rules: RecoveryRules) -> Decision:
     if (stop := rules.view.stop_request()) is not None:
         if stop.store_host:
-            return _never_started(f"the run has not started: {stop.reason}", ExitCode.INFRASTRUCTURE_LOST)
+            return _never_started(f"the run did not start: {stop.reason}", ExitCode.INFRASTRUCTURE_LOST)
         return _never_started(f"stopped by the operator before it started: {stop.reason}", ExitCode.TRAINING_FAILED)
 
     selection = first_nodes(rules)
@@ -251,14 +254,14 @@ def first_nodes(rules: RecoveryRules) -> Wait | tuple[list[Member], str]:
         if len(usable) < min_nodes or (has_room and not rules.observed.healthy_overdue):
             return Wait(reason=reason, freeze=True)
         # Training on unhealthy nodes is better than not training.
-        reason += "; no healthy node has joined, so the run starts with these"
+        reason += "; too few healthy nodes joined, so the run starts with unhealthy ones"
 
     if wait := rules.wait_for_holdings():
         return wait
     if rules.observed.awaits_order and ordering.may_change(view.live_members(), rules.config):
         if rules.config.elastic is not None:
             return Wait(reason=f"{reason}; waiting for more nodes until last_call_timeout", freeze=True)
-        return Wait(reason=f"{reason}; waiting a moment for nodes that may come before them", freeze=True)
+        return Wait(reason=f"{reason}; waiting briefly for nodes that may precede them in rank order", freeze=True)
 
     shortfall = max(0, min_nodes - len(ready))
     ordered = ordering.first_slots(ready + unhealthy[:shortfall], rules.config)
@@ -282,14 +285,14 @@ def first_plan(rules: RecoveryRules, active: tuple[ActiveNode, ...], standby: tu
 
     if state is not None and state.refused and rules.policy.on_no_standby == "shrink":
         state = rules.resume(None, active, by_itself=True)
-        fallback_reason = "the states in files are of a group of another size, and stay there"
+        fallback_reason = "the existing checkpoints have a different world size, so they are kept but not loaded"
         fallback = Fallback(reason=fallback_reason, begins_again=True)
     if state is not None and state.lost:
         return _never_started(_refusal(rules, state.words), ExitCode.BAD_CONFIGURATION)
 
     skipped = numbers.joined(step_range for inventory in rules.known.held for step_range in inventory.skipped)
     if skipped:
-        reason += f"; {numbers.left_out(skipped)}, as the files skipped-FIRST-LAST in the run's folder say"
+        reason += f"; {numbers.left_out(skipped)}, as recorded by the skipped-FIRST-LAST files in the run's directory"
     plan = Plan(
         generation=1,
         from_generation=0,
@@ -322,7 +325,7 @@ def wait_to_leave(rules: RecoveryRules, newest: Plan, shutdown: preemption.Shutd
             return wait
     if shutdown.whole:
         return None
-    reason = f"{shutdown.reason}; not enough standbys are there to take over"
+    reason = f"{shutdown.reason}; not enough standbys are available to take over"
     return Wait(reason=reason, pause=pause, going=shutdown.nodes)
 
 
@@ -377,7 +380,7 @@ def _keeping(
     if set_aside is not None:
         notice = planning.aside_notice(set_aside)
         if state.newest is None:
-            notice += ", as far as the nodes have it"
+            notice += ", but may be incomplete"
         plan = replace(plan, set_aside=set_aside, reason=f"{plan.reason}; {notice}")
     return named(plan)
 
@@ -470,15 +473,15 @@ def recover(rules: RecoveryRules, newest: Plan, done: frozenset[str]) -> Decisio
         faults += hang_faults
         first_fault = blame.first_cause(faults)
         if not faults and not to_fill:
-            return Wait(reason=f"generation {newest.generation} is running; a rank is slow, and may be")
+            return Wait(reason=f"generation {newest.generation} is running; a rank is slow, but is not considered hung")
 
     unconfirmed = observed.unconfirmed - {v.node.node_id for v in vacant if v.hard}
     if first_fault is not None and first_fault.weight != "primary" and unconfirmed:
         names = some_names(sorted(unconfirmed))
-        return Wait(reason=f"a worker lost the connection to a peer; waiting for a heartbeat of {names}", freeze=True)
+        return Wait(reason=f"a worker lost the connection to a peer; waiting for a heartbeat from {names}", freeze=True)
     if silent_neighbours := vacancies.silent_neighbours(view, newest, to_fill, observed.silent):
         reason = (
-            f"a node is lost; waiting for a heartbeat of {', '.join(silent_neighbours)}, in the same failure domain"
+            f"a node was lost; waiting for a heartbeat from {', '.join(silent_neighbours)}, in the same failure domain"
         )
         return Wait(reason=reason, freeze=True)
 
@@ -628,9 +631,9 @@ def _no_progress(
             return f"{reason}: {cause.headline()}", ExitCode.INFRASTRUCTURE_LOST
 
     if streak is not None and fallback.has_no_progress(cause, streak, limit=limit):
-        reason = f"the same failure {counted(streak.count, 'time')} in a row without a new step"
+        reason = f"the same failure occurred {counted(streak.count, 'time')} in a row without a new step"
     elif crawls >= limit * fallback.CRAWL_FACTOR:
-        reason = f"{crawls} restarts in a row have each gained only a step or two"
+        reason = f"{crawls} restarts in a row each advanced training by only a step or two"
     else:
         return None
     return f"{reason}: {cause.headline()}", fallback.code_for(cause, ExitCode.NO_PROGRESS)
@@ -648,8 +651,8 @@ def _look(rules: RecoveryRules, newest: Plan, *, is_vague: bool) -> Wait | list[
         if is_vague:
             symptom = "workers lost the connection to a peer"
         else:
-            symptom = "a worker makes no progress"
-        reason = f"{symptom}; waiting for reports on the workers of {some_names(names)}"
+            symptom = "a worker is making no progress"
+        reason = f"{symptom}; waiting for worker status reports from {some_names(names)}"
         return Wait(reason=reason, freeze=is_vague, uninspected=names)
 
     localized = hang_reports.localized(view, newest)
@@ -667,15 +670,15 @@ def _put_off(rules: RecoveryRules, slots: SlotChanges, made: int) -> Wait | None
     """Return a ``Wait`` if nodes that still train are not replaced now. Nothing has failed, so there is no hurry."""
     if slots.empty or not slots.filled:
         vacancy = (slots.kept or slots.empty)[0]
-        return Wait(reason=f"{vacancy.reason}; training goes on until a standby joins")
+        return Wait(reason=f"{vacancy.reason}; training continues until a standby joins")
 
     if not slots.is_wanted and not rules.checkpointing.enabled and made:
         obstacle = _all_lost(made)
     elif rules.observed.abandoned == slots.wish:
-        obstacle = "too much would be lost"
+        obstacle = "too many steps would be lost"
     else:
         return None
-    return Wait(reason=f"{slots.filled[0].reason}; training goes on, because {obstacle}")
+    return Wait(reason=f"{slots.filled[0].reason}; training continues without replacing the node, because {obstacle}")
 
 
 def restart(rules: RecoveryRules, newest: Plan, case: Case, slots: SlotChanges, made: int, *, pause: bool) -> Decision:
@@ -684,7 +687,7 @@ def restart(rules: RecoveryRules, newest: Plan, case: Case, slots: SlotChanges, 
     resume_failed = bool(case.fallback.reason)
     drops_state = bool(slots.empty) and not rules.reshards(newest)
     if drops_state and not resume_failed:
-        reason = f"the captured states fit a group of {counted(len(newest.active), 'node')}, not of {len(active)}"
+        reason = f"snapshots from {counted(len(newest.active), 'node')} cannot be resharded to {len(active)}"
         case = replace(case, fallback=Fallback(reason=reason, hands_off=case.fallback.hands_off))
 
     if active == newest.active or drops_state:
@@ -698,7 +701,7 @@ def restart(rules: RecoveryRules, newest: Plan, case: Case, slots: SlotChanges, 
     is_optional = case.first is None and newest.group is None  # a replica leaves only if others have the state
     if state is not None and state.lost and not case.fallback.reason:
         if is_optional:
-            reason = f"{slots.filled[0].reason}; training goes on, because {state.words}"
+            reason = f"{slots.filled[0].reason}; training continues without replacing the node, because {state.words}"
             return Wait(reason=reason, abandoned=slots.wish)
         case = replace(case, fallback=replace(case.fallback, reason=state.words))
     if case.fallback.reason:
@@ -713,7 +716,9 @@ def restart(rules: RecoveryRules, newest: Plan, case: Case, slots: SlotChanges, 
         if restart_budget.is_counted(rules, newest, case):
             newest = replace(newest, restarts_without_state=(newest.restarts_without_state or 0) + 1)
         if is_optional and not slots.is_wanted and made:
-            reason = f"{slots.filled[0].reason}; training goes on, because {_all_lost(made)}"
+            reason = (
+                f"{slots.filled[0].reason}; training continues without replacing the node, because {_all_lost(made)}"
+            )
             return Wait(reason=reason, abandoned=slots.wish)
         if state is not None:
             begins_again = made > 0 or rules.observed.generation_ms >= SHORT_MS
@@ -738,7 +743,7 @@ def _end_without_state(rules: RecoveryRules, newest: Plan, case: Case, made: int
 
 
 def _all_lost(made: int) -> str:
-    return f"no state is kept: {counted(made, 'step')} would be made again"
+    return f"there is no snapshot and {counted(made, 'step')} would be repeated"
 
 
 def _end_instead(
@@ -770,7 +775,7 @@ def _end_instead(
         return None
 
     if code == ExitCode.TRAINING_FAILED:
-        reason += f"; the run is ended after step {made}, because workers.resume is exact"
+        reason += f"; stopping the run after step {made}, because workers.resume is exact"
     is_refused = code == ExitCode.BAD_CONFIGURATION and is_new_job  # it has no state but those files
     if is_refused:
         reason = _refusal(rules, reason)
@@ -787,12 +792,12 @@ def no_standby(newest: Plan, rules: RecoveryRules, case: Case, empty: Sequence[V
     code = fallback.code_for(cause, ExitCode.TRAINING_FAILED)
     settle: Settle = "window"
     if any(v.dismissed for v in empty):
-        reason = f"{details}, and no standby is there to take over"
+        reason = f"{details}, and no standby is available to take over"
         settle = "brief"
     elif rules.policy.on_no_standby == "fail":
-        reason = f"{details}; no standby is there and recovery.on_no_standby is fail"
+        reason = f"{details}; no standby is available and recovery.on_no_standby is fail"
     elif rules.observed.wait_over:
-        reason = f"{details}; no standby came within join_timeout"
+        reason = f"{details}; no standby joined within join_timeout"
         code = ExitCode.INFRASTRUCTURE_LOST
         settle = "now"
     else:

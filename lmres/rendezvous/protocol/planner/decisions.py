@@ -160,7 +160,7 @@ class Facts:
         names = unreported(self.view, self.observed.holdings_overdue | silent)
         if not names:
             return None
-        reason = f"waiting for reports on saved state from {some_names(names)}"
+        reason = f"waiting for the list of available snapshots from {some_names(names)}"
         return Wait(reason=reason, freeze=True, unreported=names)
 
     def wait_for_files(self, newest: Plan, state: Resume | None) -> Wait | None:
@@ -168,12 +168,12 @@ class Facts:
         if state is None or self.observed.files_overdue or self.donors:
             return None
         if state.is_doubted and self.known.stock.unlisted:
-            reason = f"waiting to learn whether {self.checkpointing.directory} has a state that is not in doubt"
+            reason = f"searching {self.checkpointing.directory} for a checkpoint that is not suspected of corruption"
             return Wait(reason=reason, for_state=True, freeze=True)
         newer = self.known.newer_in_files(self.view, newest, state)
         if newer is None:
             return None
-        reason = f"waiting to learn whether the files in {self.checkpointing.directory} complete step {newer.step}"
+        reason = f"searching {self.checkpointing.directory} for the missing parts of the snapshot of step {newer.step}"
         return Wait(reason=reason, for_state=True, freeze=True)
 
     def wait_for_pause(self, newest: Plan, why: str) -> Wait | None:
@@ -184,7 +184,7 @@ class Facts:
         if not unpaused:
             return None
         names = some_names(unpaused)
-        reason = f"{why}; first all workers stop at the same step; waiting for those of {names}"
+        reason = f"{why}; pausing all workers at the same step; waiting for the workers on {names}"
         return Wait(reason=reason, pause=True)
 
     def resume(self, newest: Plan | None, active: tuple[ActiveNode, ...], *, by_itself: bool = False) -> Resume | None:

@@ -148,7 +148,7 @@ def _one_down(newest: Plan, cause: Cause, streak: Streak, failures: int, *, exac
         )
         return FallbackChoice(fallback=fallback, streak=program_streak or streak, is_counted=False)
     if had_resumed:  # if it comes once more without a restore and without our parts, the run ends
-        reason = f"the same failure follows each restore: {cause.headline()}"
+        reason = f"the same failure occurred after each restore: {cause.headline()}"
         fallback = Fallback(
             reason=reason, failures=failures, hands_off=True, own_failure=streak.signature or program_failure
         )
@@ -156,7 +156,7 @@ def _one_down(newest: Plan, cause: Cause, streak: Streak, failures: int, *, exac
 
     reason = in_full(cause)
     if not _has_raised(cause, MISMATCH):
-        reason = f"returning to step {newest.recovery_step} failed: {reason}"
+        reason = f"failed to resume from step {newest.recovery_step}: {reason}"
     elif "does not fit" not in reason:
         reason = f"the state of step {newest.recovery_step} does not fit the program: {reason}"
     fallback = Fallback(reason=reason, failures=failures, own_failure=program_failure)

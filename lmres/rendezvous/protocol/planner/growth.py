@@ -43,9 +43,9 @@ def obstacle(view: View, newest: Plan, policy: Recovery, kept: Checkpointing) ->
     if not policy.grow:
         return "recovery.grow is false"
     if newest.reshard_refused or newest.growth_refused or kept.exact:
-        return "the state can not be resharded"
+        return "the training state cannot be resharded"
     if newest.fallback.failures >= DIRECT_AFTER:
-        return "the resume has failed, so a restart might lose the state"
+        return "earlier resume attempts failed, so a restart might lose the training state"
     if pause_problem := restarts.obstacle_to_pause(view, newest, kept):
         return pause_problem
     for record in view.by_node(Unprotected, newest.generation).values():
@@ -124,7 +124,7 @@ def grow(facts: Facts, newest: Plan, attempt: Growth) -> Decision:
 
     if not joining:
         names = some_names([n.node_id for n in attempt.nodes]) or "the standby"
-        return restarts.decline(facts, newest, attempt, f"{names} can not take a slot any more")
+        return restarts.decline(facts, newest, attempt, f"{names} can no longer join the group")
     if problem := obstacle(view, newest, facts.policy, facts.checkpointing):
         return restarts.decline(facts, newest, attempt, problem)
 

@@ -91,7 +91,7 @@ def failed(outage: Outage) -> str:
         component = "a server or a file system that the program uses"
     else:
         component = "the network"
-    return f"{component} has failed {outage.failures} times"
+    return f"{component} failed {outage.failures} times"
 
 
 def needs_check(newest: Plan, first: blame.FaultWitness | None, *, clear: bool) -> bool:

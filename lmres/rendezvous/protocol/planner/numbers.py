@@ -31,11 +31,11 @@ SHORTEST = 8
 LONGEST = 500
 """The updates that are left out for one spike."""
 SOON = 32
-_REPEATED = "the steps are repeated, to tell bad hardware from bad data"
+_REPEATED = "the steps are repeated to distinguish a hardware fault from bad data"
 _CHOICES = {
-    "auto": "auto (train on for a while, so that the program can recover by itself)",
-    "skip": "skip (leave out that update)",
-    "report": "report (train on without a limit)",
+    "auto": "auto (keep training for a limited time, so that the program can recover)",
+    "skip": "skip (skip that optimizer update)",
+    "report": "report (keep training indefinitely)",
 }
 
 
@@ -68,9 +68,9 @@ def left_out(stretches: Stretches) -> str:
     if len(stretches) == 1:
         first, last = stretches[0]
         if first == last:
-            return f"the update of step {first} is left out"
+            return f"the update of step {first} is skipped"
     steps = ", ".join(f"{first}" if first == last else f"{first} to {last}" for first, last in stretches)
-    return f"the updates of steps {steps} are left out"
+    return f"the updates of steps {steps} are skipped"
 
 
 def without_blame(newest: Plan) -> Plan:
@@ -124,24 +124,29 @@ def _left_to_program(plan: Plan) -> Plan:
 
 
 def _advice(*values: str) -> str:
-    return "Fix that, or set recovery.on_nonfinite to " + " or ".join(_CHOICES[value] for value in values)
+    return "Fix the cause, or set recovery.on_nonfinite to " + " or ".join(_CHOICES[value] for value in values)
 
 
 def _answer_auto(plan: Plan, policy: Recovery, is_again: bool) -> NumbersAnswer:
     """Only a program that has had its time to recover is ended."""
     if is_again:
-        diagnosis = "it has come again in the repeat, so the data or the program causes it"
+        diagnosis = (
+            "the non-finite values recurred when the steps were repeated, so the data or the program is the cause"
+        )
     elif len(plan.troubles) > policy.bad_numbers_limit:
         diagnosis = _too_often(plan)
     else:
         return NumbersAnswer(plan, _REPEATED, is_new=True)
     if plan.troubles[-1].is_left_to_program:
         return NumbersAnswer(plan, f"{diagnosis}. {_advice('skip', 'report')}", ends=True)
-    return NumbersAnswer(_left_to_program(plan), f"{diagnosis}. From now on the program gets time to recover by itself")
+    return NumbersAnswer(_left_to_program(plan), f"{diagnosis}. Training continues to give the program time to recover")
 
 
 def _too_often(plan: Plan) -> str:
-    return f"bad numbers have come {len(plan.troubles)} times in {WINDOW} safe steps (recovery.bad_numbers_limit)"
+    return (
+        f"non-finite values or loss spikes occurred {len(plan.troubles)} times in {WINDOW} steps, "
+        "which exceeds recovery.bad_numbers_limit"
+    )
 
 
 def _answer(plan: Plan, policy: Recovery, restored: int, is_again: bool) -> NumbersAnswer:
@@ -158,13 +163,13 @@ def _answer(plan: Plan, policy: Recovery, restored: int, is_again: bool) -> Numb
         if not follows_skipped_step:
             return NumbersAnswer(plan, _REPEATED, is_new=True)
     if any(first <= step <= last for first, last in plan.skipped):
-        return NumbersAnswer(plan, "it comes although the optimizers leave out this step", ends=True)
+        return NumbersAnswer(plan, "non-finite values occurred although this step's update was skipped", ends=True)
 
     if is_again:
-        diagnosis = "it has come again at this step"
+        diagnosis = "the non-finite values recurred at the same step"
     else:
-        diagnosis = "it follows a step that is left out"
-    diagnosis += ", so the data or the program causes it"
+        diagnosis = "the non-finite values occurred right after a skipped update"
+    diagnosis += ", so the data or the program is the cause"
     if not may_skip:
         return NumbersAnswer(plan, f"{diagnosis}. {_advice('auto', 'skip', 'report')}", ends=True)
     return _skipping(plan, step, step, f"{diagnosis}: ")
@@ -172,7 +177,7 @@ def _answer(plan: Plan, policy: Recovery, restored: int, is_again: bool) -> Numb
 
 def _spike(plan: Plan, trouble: Trouble, restored: int) -> NumbersAnswer:
     if restored >= trouble.step:
-        return NumbersAnswer(plan, "no state from before it is kept, so training goes on with it")
+        return NumbersAnswer(plan, "no snapshot predates the loss spike, so training continues without undoing it")
 
     first = max(trouble.since, restored) + 1
     last = max(trouble.until, first + SHORTEST - 1)
@@ -182,7 +187,9 @@ def _spike(plan: Plan, trouble: Trouble, restored: int) -> NumbersAnswer:
                 first = min(skipped_first, first)
             last = max(last, first + 2 * (skipped_last - skipped_first) + 1)
     if last - first >= LONGEST:
-        return NumbersAnswer(plan, f"it comes back, and more than {LONGEST} updates would be left out", ends=True)
+        return NumbersAnswer(
+            plan, f"the loss spike persists, and avoiding it would skip more than {LONGEST} updates", ends=True
+        )
     return _skipping(plan, first, last)
 
 

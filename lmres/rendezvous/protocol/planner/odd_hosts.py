@@ -26,8 +26,8 @@ def misfits(view: View, newest: Plan, cause: Cause | None) -> list[Vacancy]:
     for node in newest.active:
         if node.node_id in differences and node not in snapshot_plan.active:
             reason = (
-                f"{node.node_id} does not compute the same steps as the hosts before it ({differences[node.node_id]}), "
-                "so it needs their versions and a restart of its agent"
+                f"{node.node_id} did not reproduce the results of the previous hosts ({differences[node.node_id]}), "
+                "so install the same versions on it and restart its agent"
             )
             vacant.append(Vacancy(node, reason, hard=True, quarantine=True, failure_class="node_unhealthy"))
     return vacant

@@ -190,22 +190,22 @@ def _reason(view: View, case: Case, slots: SlotChanges, first_slot: int) -> str:
             slot = first_slot + v.node.slot
             parts.append(f"{v.node.node_id} keeps slot {slot} because there is no standby: {v.reason}")
     for v in slots.empty:
-        parts.append(f"the others go on without {v.node.node_id}, because there is no standby: {v.reason}")
+        parts.append(f"the remaining nodes continue without {v.node.node_id}, because there is no standby: {v.reason}")
     if slots.empty:
         parts[-1] += readmit_advice(view)
     if slots.undone:
         names = some_names([v.node.node_id for v in slots.undone])
-        parts.append(f"the larger group has failed, so the others go on without {names}")
+        parts.append(f"the group failed after growing, so the remaining nodes continue without {names}")
         parts += [v.reason for v in slots.undone if v.reason]
 
     if case.checks_hosts:
-        parts.append("no host is named, so the hosts check each other first")
+        parts.append("no faulty host was identified, so the hosts run pairwise network checks first")
     if case.pause_ms:
         if case.outage and case.outage.pause_ms and not case.fallback.hands_off:
             delay_reason = network.failed(case.outage)
         else:
-            delay_reason = "the failure has come again"
-        parts.append(f"{delay_reason}, so the start waits {round(case.pause_ms / 1000, 1):g} s")
+            delay_reason = "the failure recurred"
+        parts.append(f"{delay_reason}, so the restart is delayed by {round(case.pause_ms / 1000, 1):g} s")
     return "; ".join(dict.fromkeys(parts))
 
 
@@ -385,24 +385,27 @@ def resumed(plan: Plan, state: Resume | None) -> Plan:
         parts.append(plan.reason)
     if fallback.reason:
         parts.append(fallback.reason)
-        parts.append(f"the program starts by itself, from its own newest checkpoint if it has one{state.silence}")
+        parts.append(f"the program starts without a snapshot, from its own newest checkpoint if any{state.silence}")
     else:
         parts.append(state.words)
         if state.is_finished:
-            parts.append("the run has finished there, so only what follows its loop runs, unless the loop goes further")
+            parts.append(
+                "training already finished at that step, so only the code after the training loop runs, "
+                "unless the loop was extended"
+            )
         if fallback.failures and state.step:
             if is_unproved(plan.cause):
-                strategy = "in another way"
+                strategy = "with a different resume strategy"
             elif fallback.direct:
-                strategy = "at the first forward, without seeking"
+                strategy = "at the first forward pass, without seeking the saved position in the training loop"
             else:
-                strategy = "with a looser search for the loop"
+                strategy = "with a less strict search for the training loop"
             times = "twice" if fallback.failures > 1 else "once"
-            parts.append(f"the resume has failed {times} and is tried again {strategy}")
+            parts.append(f"the resume failed {times} and is retried {strategy}")
     if plan.set_aside is not None:
         parts.append(aside_notice(plan.set_aside))
     if fallback.hands_off:
-        parts.append("the workers run without protection, because it may be the cause")
+        parts.append("the workers run without snapshots or monitoring, to rule out lmres as the cause")
 
     return replace(
         plan,

@@ -110,8 +110,9 @@ def slow_write(write_s: float | None, leave_within_s: float) -> str:
         return ""
     return (
         f"writing a checkpoint takes {write_s:.1f} s, but recovery.leave_within_s ({leave_within_s:g} s) may leave only"
-        f" {share * leave_within_s:.1f} s for it, so a signal may cost the steps since the last one. Raise it to"
-        f" {math.ceil(write_s / share)} s and the scheduler's grace period beyond that, or send SIGUSR1 so much earlier"
+        f" {share * leave_within_s:.1f} s for it, so a preemption may lose the steps since the last checkpoint."
+        f" Raise the setting to {math.ceil(write_s / share)} s and the scheduler's grace period beyond that,"
+        " or send SIGUSR1 that much earlier"
     )
 
 
@@ -195,10 +196,10 @@ def shutdown(view: View, newest: Plan, *, spare: int, phase: Phase, others_wait:
     stop = view.stop_request()
     if stop is not None and stop.store_host:
         if all(view.leaving(m.node_id) for m in view.live_members()):
-            return Shutdown(f"the job was told to end, and {stop.reason}", whole=True)
+            return Shutdown(f"the job was asked to terminate, and {stop.reason}", whole=True)
         if phase == "gather" and view.leaving(stop.store_host) is not None:
-            return Shutdown(f"{stop.reason}; waiting to see whether the whole job was told to end", gathering=True)
-        reason = f"{stop.reason}, so the job must be started again"
+            return Shutdown(f"{stop.reason}; waiting to see whether the whole job is terminating", gathering=True)
+        reason = f"{stop.reason}, so the job must be restarted"
         return Shutdown(reason, whole=True, exit_code=ExitCode.INFRASTRUCTURE_LOST)
     if stop is not None:
         return Shutdown(f"stopped by the operator: {stop.reason}", whole=True, sets_aside=not stop.discard)
@@ -210,13 +211,15 @@ def shutdown(view: View, newest: Plan, *, spare: int, phase: Phase, others_wait:
     details = f"{some_names(nodes)}: {', '.join(sorted(reasons))}"
     preempted = set(nodes)
     if phase == "gather" and any(m.node_id not in preempted for m in view.live_members()):
-        return Shutdown(f"{details}; waiting to see whether the whole job was told to end", gathering=True)
+        return Shutdown(f"{details}; waiting to see whether the whole job is terminating", gathering=True)
     if len(nodes) <= spare:
         return None
     if all(n.node_id in preempted for n in newest.active if view.is_live(n.node_id, n.incarnation)):
-        return Shutdown(f"the job was told to end ({details})", nodes=nodes, whole=True)
+        return Shutdown(f"the job was asked to terminate ({details})", nodes=nodes, whole=True)
     if not others_wait:
-        return Shutdown(f"{details}; no standby is there and recovery.on_no_standby is fail", nodes=nodes, whole=True)
+        return Shutdown(
+            f"{details}; no standby is available and recovery.on_no_standby is fail", nodes=nodes, whole=True
+        )
     return Shutdown(details, nodes=nodes)
 
 
@@ -239,10 +242,10 @@ def with_files(
     """
     if not state.step:
         if silent:
-            problem = f"{some_names(silent)} did not report in time what is in memory"
+            problem = f"{some_names(silent)} did not report the available snapshots in time"
         else:
-            problem = "no state that all ranks have is left"
-        reason = f"{plan.reason}; of {counted(made, 'step')} made none is written to {directory}: {problem}"
+            problem = "no snapshot is complete for all ranks"
+        reason = f"{plan.reason}; cannot write a checkpoint to {directory} after {counted(made, 'step')}: {problem}"
         return replace(plan, reason=reason)
 
     key = Key(state.step, state.from_origin)
@@ -252,11 +255,11 @@ def with_files(
         problem = f"no host has all parts of rank {some_names(incomplete_ranks)}"
         return replace(plan, reason=f"{plan.reason}; the state of step {key.step} is not written: {problem}")
 
-    progress = f", of {made} made," if made > key.step else ""
+    progress = f" (training reached step {made})" if made > key.step else ""
     sharing = sharing_of(held, key, writers)
     return replace(
         plan,
-        reason=f"{plan.reason}; the state of step {key.step}{progress} goes to {directory}",
+        reason=f"{plan.reason}; the state of step {key.step}{progress} will be written to {directory}",
         recovery_step=key.step,
         recovery_origin=key.origin,
         trust=state.trust,
@@ -313,9 +316,9 @@ def loss_notice(made: int) -> str:
     if not made:
         return ""
     return (
-        f"; the {counted(made, 'step made so far is', 'steps made so far are')} lost, unless the program has saved a"
-        " checkpoint of its own: checkpoint.durable.directory in the policy (a folder that all hosts share) would"
-        " have kept them"
+        f"; the {counted(made, 'completed step is', 'completed steps are')} lost, unless the program saved its own"
+        " checkpoint; to keep the progress of future runs, set checkpoint.durable.directory in the policy to a"
+        " directory that all hosts share"
     )
 
 
@@ -358,16 +361,16 @@ def files_result(view: View, newest: Plan) -> str:
         return text
 
     if newest.parts or (config is not None and config.is_large):  # no vault may have read the files of all ranks
-        resume_point = "from the newest step that is complete in files, if there is one"
+        resume_point = "from the newest complete checkpoint, if there is one"
     elif older_step := _newest_in_files(view, newest):
-        resume_point = f"from step {older_step}, which is in files"
+        resume_point = f"from the checkpoint of step {older_step}"
     else:
         resume_point = "from the program's own checkpoint, if it has one"
     if problems:
         details = "; ".join(problems[:_MAX_PROBLEMS])
-        return f"; some files are missing ({details}), so the next run continues {resume_point}"
+        return f"; some checkpoint files are missing ({details}), so the next run continues {resume_point}"
     problem = f"{unfinished} had not finished writing when this agent ended"
-    return f"; {problem}; without these files the next run continues {resume_point}"
+    return f"; {problem}; without these checkpoint files the next run continues {resume_point}"
 
 
 def _newest_in_files(view: View, newest: Plan) -> int:

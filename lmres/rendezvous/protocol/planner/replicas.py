@@ -82,7 +82,7 @@ def decide_run(
         return _start(run)
     has_parts = all(group.newest_plan() for group in group_views(view))
     if not has_parts or any(n.node_id in run_observed.unreadable for n in newest.active):
-        return {None: Wait(reason="a plan or a registration can not be read; waiting for an agent to repair it")}
+        return {None: Wait(reason="unreadable plan or registration in the store; waiting for an agent to repair it")}
 
     if ending := _shut_down(run, newest):
         return ending
@@ -91,7 +91,7 @@ def decide_run(
     if run_observed.reconnects:
         reason = network.hopeless(view, run_observed.reconnects, least=policy.no_progress_limit)
         if reason:  # the checks of the hosts have named none
-            return _fail(run, f"{reason}: the replicas can not connect")
+            return _fail(run, f"{reason}: the replicas cannot connect to each other")
 
     delivery = signals.deliver(run, newest)
     if delivery is not None:
@@ -150,7 +150,7 @@ class _GroupRules(RecoveryRules):
     def wait_for_other_groups(self) -> Wait | None:
         failed = (other for other in self._other_groups() if other.view.failures(other.view.generation))
         if any(other.wait_for_holdings(other.observed.silent) for other in failed):
-            return Wait(reason="waiting for reports on the saved state of the other replicas", freeze=True)
+            return Wait(reason="waiting for the other replicas to report their snapshots", freeze=True)
         return None
 
     def _other_groups(self) -> list[_GroupRules]:
@@ -171,11 +171,11 @@ class _GroupRules(RecoveryRules):
 
         can_heal = self.donors and not any(failure.cause.trouble for failure in self.view.failures(newest.generation))
         if can_heal:
-            description = f"gets the state from a replica that trains ({some_names(self.donors)})"
+            description = f"receives the training state from a healthy replica ({some_names(self.donors)})"
         elif state.step:
-            description = f"the newest stored state counts, and its own is of step {state.step}"
+            description = f"resumes from the newest snapshot of any replica (this replica has step {state.step})"
         else:
-            description = "the newest stored state counts, and it has none of its own"
+            description = "resumes from the newest snapshot of any replica (this replica has none)"
         return replace(state, lost=False, words=description)
 
     def taking(self, nodes: tuple[str, ...]) -> _GroupRules:
@@ -228,22 +228,22 @@ class _GroupRules(RecoveryRules):
         if was_asked(self.view):
             if not self.is_member:
                 return None
-            return Wait(reason=f"{reason}; its replica leaves after a step")
+            return Wait(reason=f"{reason}; its replica leaves the quorum at a step boundary")
 
         min_donors = self.run.quorum.min_replicas if going else 1
         if not (going or slots.filled) or self.view.by_node(Done, newest.generation):
-            return Wait(reason=f"{reason}; training goes on until a standby joins")
+            return Wait(reason=f"{reason}; training continues until a standby joins")
         if len(self.donors) < min_donors:
             if min_donors == 1:
                 condition = "another replica has"
             else:
                 condition = f"a standby joins or {min_donors} other replicas have"
-            return Wait(reason=f"{reason}; training goes on until {condition} the training state")
+            return Wait(reason=f"{reason}; training continues until {condition} the training state")
 
         if not self.is_member:
             return None
         request = LeaveRequest(generation=newest.generation, group=self.group)
-        return Wait(reason=f"{reason}; its replica leaves after a step", leave=request)
+        return Wait(reason=f"{reason}; its replica leaves the quorum at a step boundary", leave=request)
 
     def _do_without(self, newest: Plan, case: Case, slots: SlotChanges) -> Decision:
         """Wait for a standby. A slot that a plan has left empty is no failure."""
@@ -259,7 +259,7 @@ class _GroupRules(RecoveryRules):
         begins_together = quorum.world == "fixed" and run_view.get(Begun) != Begun(has_begun=True)
         others_train = complete_groups >= quorum.min_replicas and not begins_together
         if isinstance(decision, Wait) and decision.for_standby and others_train:
-            reason = decision.reason.replace(STANDBY_WAIT, f"{STANDBY_WAIT}, while the other replicas go on")
+            reason = decision.reason.replace(STANDBY_WAIT, f"{STANDBY_WAIT}, while the other replicas continue")
             return replace(decision, reason=reason, for_standby=False)
         return decision
 
@@ -408,14 +408,14 @@ def _finish(run: _Run, newest: Plan) -> Decisions | None:
         if any(spare_count(views[n]) >= run.quorum.replica_nodes for n in absent):
             return None
         problem = f"replica {some_names(sorted(finished))} completed the training"
-        return _fail(run, f"{problem}, but was lost before the end of the program, so the job must be started again")
+        return _fail(run, f"{problem}, but was lost before the end of the program, so the job must be restarted")
 
     is_fixed = run.quorum.world == "fixed"
     causes = {n: _head(views[n]).cause for n in late}
     final_step = max(done.step or 0 for n in ended for done in views[n].by_node(Done, views[n].generation).values())
     for n, cause in causes.items():
         if has_result and cause and cause.failure_class == "collective_desync" and (cause.step or 0) >= final_step:
-            problem = f"the others have ended the program where replica {n} went on: {cause.detail}"
+            problem = f"the other replicas finished the program while replica {n} was still training: {cause.detail}"
             return _fail(run, problem, ExitCode.NO_PROGRESS)
 
     if has_result and is_fixed and run.checkpointing.enabled:
@@ -426,7 +426,8 @@ def _finish(run: _Run, newest: Plan) -> Decisions | None:
         must_repeat = [n for n in late if n == 0 or n in failed]
         if must_repeat and all(map(is_complete, views)):
             problem = (
-                f"replica {some_names(must_repeat)} came back too late for the end of the program, so all repeat it"
+                f"replica {some_names(must_repeat)} rejoined too late to run the end of the program, "
+                "so all replicas restart to repeat that part"
             )
             return _restart_together(run, ended, problem)
 
@@ -437,9 +438,11 @@ def _finish(run: _Run, newest: Plan) -> Decisions | None:
     missed_end = sorted((*late, *absent))
     if has_result and is_fixed and missed_end:
         names = some_names(missed_end)
-        reason += f"; replica {names} was not there at the end, so what only its ranks do then is not done"
+        reason += (
+            f"; replica {names} missed the end of the program, so any final work specific to its ranks was not done"
+        )
         if 0 in missed_end:
-            return _fail(run, f"{reason}. It has rank 0, so the job must be started again")
+            return _fail(run, f"{reason}. That includes rank 0, so the job must be restarted")
     return _succeed(run, newest, completed, reason)
 
 
@@ -485,7 +488,7 @@ def _recover(run: _Run, newest: Plan) -> Decisions:
             is_refused = _head(views[group]).is_new_job and is_mismatch(decision.plan.cause)
             if ends_all or is_refused or len(run.of(group).donors) < run.quorum.min_replicas:
                 code = ExitCode(decision.plan.exit_code or ExitCode.TRAINING_FAILED)
-                shutdown = preemption.Shutdown(reason=f"replica {group} has failed", whole=True, exit_code=code)
+                shutdown = preemption.Shutdown(reason=f"replica {group} failed", whole=True, exit_code=code)
                 return _together(run, {**_last_parts(run, shutdown), group: decision}, lead=group)
             decision = Commit(plan=_given_up(views[group], decision.plan), settle="window")  # others may fail alike
 
@@ -496,7 +499,7 @@ def _recover(run: _Run, newest: Plan) -> Decisions:
         decisions[group] = decision
 
     is_steady = not run.view.problems and all(isinstance(d, Wait) and d.is_steady for d in decisions.values())
-    replica_count = counted(len(views), "replica trains", "replicas train")
+    replica_count = counted(len(views), "replica is training", "replicas are training")
     wait = Wait(reason=f"{len(training(run.view))} of {replica_count}", is_steady=is_steady)
     return {None: _with_rehearsal(run, newest, wait), **decisions}
 
@@ -521,7 +524,9 @@ def _with_rehearsal(run: _Run, newest: Plan, wait: Wait) -> Wait:
         is_pending = rehearsal_step is not None or restarts.requested(view, Rehearsal) is not None
         return replace(wait, is_steady=wait.is_steady and not is_pending)
     if len(staying) <= min_replicas:
-        reason = f"one replica must leave while {min_replicas} go on, but only {len(staying)} train"
+        reason = (
+            f"too few replicas are training ({len(staying)}) for one to leave; quorum.min_replicas is {min_replicas}"
+        )
         return Wait(reason=wait.reason, record=request.declined(reason))
 
     description = f"a rehearsal ({request.reason})"
@@ -542,11 +547,11 @@ def _of_group(run: _Run, group: int, taken: frozenset[str]) -> Decision:
     newest = _head(view)
     if have_all(view, Done):
         if have_all(view, Stepped) or epoch is None or epoch.is_last:
-            return Wait(reason=f"replica {group} has ended the program")
-        return rules.start_again("it took the training for complete, but the others start again")
+            return Wait(reason=f"replica {group} finished the program")
+        return rules.start_again("the replica exited assuming that training was complete, but the others restart")
     leave_request = view.get(LeaveRequest, newest.generation, group)
     if leave_request is not None and not rules.is_member:
-        reason = leave_request.rehearsal or "it has left the training, and its node stays after all"
+        reason = leave_request.rehearsal or "the replica left the quorum, but its node is no longer being replaced"
         return rules.start_again(reason, is_rehearsal=bool(leave_request.rehearsal))
 
     decision = recover(rules, newest, frozenset(view.by_node(Done, newest.generation)))

@@ -54,9 +54,9 @@ def why_declined(view: View, request: Rehearsal | Rollback) -> str | None:
 def obstacle_to_pause(view: View, newest: Plan, kept: Checkpointing) -> str:
     """Return why these workers can not restart without a loss, or ""."""
     if not kept.enabled:
-        return "the state is not protected: no policy is given, or it switches checkpoint or workers.resume off"
+        return "the state is not protected: no policy is given, or it disables checkpoint or workers.resume"
     if newest.fallback.hands_off:
-        return "the state is not protected: the workers run without lmres, because a failure came again and again"
+        return "the state is not protected: the workers run without lmres, because the same failure kept recurring"
     if view.by_node(Done, newest.generation):
         return "the program has already ended on some nodes"
     return pausing.problem(view, newest)
@@ -67,7 +67,7 @@ def paused_state(facts: Facts, newest: Plan, active: tuple[ActiveNode, ...], why
     if unpaused := pausing.moving(facts.view, newest):
         if wait := facts.wait_for_pause(newest, why):
             return wait
-        return f"the workers of {some_names(unpaused)} did not stop at a step with their state saved in time"
+        return f"the workers on {some_names(unpaused)} did not pause and take a snapshot in time"
     silent_standbys = facts.observed.silent - {n.node_id for n in newest.active}
     if wait := facts.wait_for_holdings(silent_standbys):
         return replace(wait, pause=True)
@@ -168,7 +168,7 @@ def roll_back(facts: Facts, newest: Plan, request: Rollback) -> Decision:
         )
     if key is None or latest is None or state is None or (state.step, state.from_origin) != key:
         if (reports.is_partial or reports.stock.unlisted) and not observed.files_overdue:
-            return Wait(reason=f"{reason}; waiting to learn which steps are in files", for_state=True, freeze=True)
+            return Wait(reason=f"{reason}; waiting for the list of checkpoints", for_state=True, freeze=True)
         return decline(facts, newest, request, _refusal(problems, request.step, reports))
 
     if request.skip:
@@ -191,11 +191,11 @@ def obstacle_to_rollback(view: View, newest: Plan, kept: Checkpointing) -> str:
     """Return why this run can not go back to any step, or ""."""
     if newest.generations:
         return (
-            "in mode: quorum each replica keeps states of its own, and they can not go back together;"
-            " stop the job, move the folders of the newer steps away, and start it again"
+            "in mode: quorum each replica keeps its own snapshots, so the replicas cannot roll back together;"
+            " stop the job, move the checkpoint directories of the newer steps away, and restart the job"
         )
     if not kept.enabled:
-        return "no state is kept: no policy is given, or it switches checkpoint or workers.resume off"
+        return "no snapshots are taken: no policy is given, or it disables checkpoint or workers.resume"
     if view.by_node(Done, newest.generation):
         return "the program has already ended on some nodes"
     return ""
@@ -204,11 +204,11 @@ def obstacle_to_rollback(view: View, newest: Plan, kept: Checkpointing) -> str:
 def _obstacle_of(key: Key, newest: Plan, known: Known, history: int) -> str:
     copies = known.stock.copies[key]
     if any(suspect_range.covers(key) for suspect_range in newest.doubts) or any(copy.is_banned for copy in copies):
-        return "the run has abandoned it before"
+        return "an earlier rollback or recovery discarded it"
     if all(copy.root != history for copy in copies):
-        return "it is from another start of the training"
+        return "it belongs to a different training run with the same id"
     if not all(copy.finite for copy in copies):
-        return "it has values that are not finite"
+        return "it contains non-finite values"
     ranks = {copy.rank for copy in copies}
     if any(copy.for_all or len(ranks) >= copy.world_size for copy in copies):
         return ""
@@ -236,18 +236,18 @@ def _refusal(found: dict[Key, str], step: int, known: Known) -> str:
     """Return why the run does not go back to this step, with the steps to which it can."""
     problem = next((problem for key, problem in found.items() if key.step == step), None)
     if problem is None:
-        message = f"step {step} is not kept"
+        message = f"step {step} has no snapshot or checkpoint"
     else:
         problem = problem or "not all ranks have it"
-        message = f"step {step} can not be used, because {problem}"
+        message = f"step {step} cannot be restored, because {problem}"
     if known.stock.unlisted:
         node_id, error = next(iter(known.stock.unlisted.items()))
-        message += f"; {node_id} has not read the files ({error})"
+        message += f"; {node_id} has not read the checkpoint directory ({error})"
 
     steps = sorted({key.step for key, problem in found.items() if not problem and key.step != step}, reverse=True)
     if not steps:
-        return f"{message}; no other step is kept"
-    message += f"; kept are the steps {', '.join(map(str, steps[:_MAX_LISTED]))}"
+        return f"{message}; no other step is available"
+    message += f"; available steps: {', '.join(map(str, steps[:_MAX_LISTED]))}"
     if len(steps) > _MAX_LISTED:
         message += f" and {counted(len(steps) - _MAX_LISTED, 'older one')}"
     return message

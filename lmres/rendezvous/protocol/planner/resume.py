@@ -164,12 +164,12 @@ class Known:
 
 def unknown(view: View, known: Known) -> dict[str, str]:
     """Return the live members that may have a state that is not in the reports, each with the reason."""
-    reasons = dict.fromkeys(unreported(view), "has not reported its saved state")
+    reasons = dict.fromkeys(unreported(view), "has not reported its snapshots")
     for node_id, error in known.stock.unlisted.items():
-        reasons[node_id] = f"has not read the files ({error})"
+        reasons[node_id] = f"has not read the checkpoint directory ({error})"
     if not reasons and known.is_partial:
         first_decider = view.deciding_order()[0]
-        return {first_decider: "has not read the files of all ranks"}
+        return {first_decider: "has not read the checkpoint files of all ranks"}
     return reasons
 
 
@@ -317,16 +317,18 @@ def _explained(nothing: Resume, found: NothingToRestore, view: View, stock: Stoc
     if is_lost and not was_complete:
         reason = f"no node has a copy of the state any more ({reason})"
     if refused:
-        description = f"{reason}{unreported_note}; start with the old shape"
+        description = f"{reason}{unreported_note}; restart with the previous number of nodes and workers per node"
     elif not is_lost:
         description = f"begins at step 0: {reason}{unreported_note}"
     elif stock.has_files:
         description = f"{reason}{unreported_note}"
     elif set_aside := _given_up(view, newest):
         step, _ = set_aside
-        description = f"no state is left since that of step {step} was set aside in files{unreported_note}"
+        description = (
+            f"no state is left to restore after the snapshot of step {step} was set aside in files{unreported_note}"
+        )
     else:
-        description = f"{reason}{unreported_note}; checkpoint.durable.directory would have kept states on disk"
+        description = f"{reason}{unreported_note}; set checkpoint.durable.directory to keep checkpoints on disk"
     return replace(nothing, words=description, lost=is_lost or refused, refused=refused, incomplete=found.incomplete)
 
 

@@ -28,7 +28,7 @@ def deliver(facts: Facts, newest: Plan) -> Wait | None:
         return None
 
     revision, latest = max(pending, key=lambda revision_and_record: revision_and_record[0])
-    reason = f"a worker of {latest.node_id} has received {latest.name}"
+    reason = f"a worker on {latest.node_id} received {latest.name}"
     pause = facts.checkpointing.enabled and pausing.is_possible(view, newest)
     if pause:
         wait = facts.wait_for_pause(newest, reason)

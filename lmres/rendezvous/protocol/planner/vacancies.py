@@ -140,7 +140,7 @@ def missing(view: View, newest: Plan, witnesses: list[blame.FaultWitness]) -> li
         elif hold is not None and hold.kind == "drain":
             vacant.append(Vacancy(node, f"{name} is drained by the operator ({hold.reason})", quarantine=True))
         elif (notice := view.leaving(name)) is not None:
-            vacant.append(Vacancy(node, f"{name} was told to end ({notice.reason})", is_leaving=True))
+            vacant.append(Vacancy(node, f"{name} was asked to terminate ({notice.reason})", is_leaving=True))
         elif (problem := view.unfit_reason(name)) is not None:
             vacant.append(
                 Vacancy(node, f"{name} is unhealthy ({problem})", quarantine=True, failure_class="node_unhealthy")
@@ -150,7 +150,9 @@ def missing(view: View, newest: Plan, witnesses: list[blame.FaultWitness]) -> li
             vacant.append(Vacancy(node, reason, quarantine=True, failure_class=cause.failure_class, cause=cause))
         elif name in swapped:
             vacant.append(
-                Vacancy(node, "to find out which of two replicas is wrong", failure_class="silent_corruption")
+                Vacancy(
+                    node, "to determine which of two mismatching replicas is faulty", failure_class="silent_corruption"
+                )
             )
     return vacant
 
@@ -178,7 +180,7 @@ def struck_out(node: ActiveNode, strikes: tuple[Strike, ...], policy: Recovery) 
     node_strikes = [strike for strike in strikes if strike.node_id == node.node_id]
     if len(node_strikes) < policy.node_strikes:
         return []
-    reason = f"{node.node_id} has had {len(node_strikes)} {_FAULTS} (recovery.node_strikes is {policy.node_strikes})"
+    reason = f"{node.node_id} had {len(node_strikes)} {_FAULTS} (recovery.node_strikes is {policy.node_strikes})"
     is_reserve = policy.quarantined == "park" and not any(strike.is_hardware for strike in node_strikes)
     return [Vacancy(node, reason, quarantine=True, is_reserve=is_reserve)]
 
@@ -294,9 +296,7 @@ def readmit_advice(view: View) -> str:
         name = member.node_id
         reason = view.quarantine_reason(name)
         if reason is not None and name not in excluded:
-            clauses.append(
-                f"; if {name} is fit to train, run 'lmres readmit {name}' (out of use: {plain_text(reason)})"
-            )
+            clauses.append(f"; if {name} is healthy, run 'lmres readmit {name}' (excluded: {plain_text(reason)})")
     return "".join(clauses[:_MAX_NAMED])
 
 
