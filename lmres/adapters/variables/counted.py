@@ -7,6 +7,9 @@ from typing import Any
 
 from lmres.adapters.interpose import training_thread
 
+UNKNOWN_START = -1
+"""The value of ``Counted.since`` if the count does not give the source's position."""
+
 
 class Counted:
     """Stands for an iterator, or for the ``get`` of a queue. ``on_end``: called when the program has dropped it."""
@@ -27,7 +30,7 @@ class Counted:
         self.source = source
         self.on_end = on_end
         self.since = since
-        """The completed steps when the count began, at a forward. -1: the count says nothing about its place."""
+        """The completed steps when the count began, at a forward, or ``UNKNOWN_START``."""
         self.taken = 0
         self.at_forward = 0
         self.first_batch = 0
@@ -40,12 +43,14 @@ class Counted:
         return self
 
     def __next__(self) -> object:
-        before = [each.taken for each in self.feeds]
+        counts = [feed.taken for feed in self.feeds]
         item = next(self.source)
-        return self._count(item, [each for each, taken in zip(self.feeds, before, strict=True) if each.taken == taken])
+        bypassed = [feed for feed, count in zip(self.feeds, counts, strict=True) if feed.taken == count]
+        return self._count(item, bypassed)
 
     def __call__(self, *args: object, **kwargs: object) -> object:
-        return self._count(type(self.source).get(self.source, *args, **kwargs), self.feeds)
+        item = type(self.source).get(self.source, *args, **kwargs)
+        return self._count(item, self.feeds)
 
     def put_in_queue(self, *args: object, **kwargs: object) -> object:
         """Stand for the ``put`` of a queue. Items that the training thread sends to itself are not input data."""
@@ -55,12 +60,14 @@ class Counted:
 
     def send(self, value: object) -> object:
         if value is not None:  # to read it again would need these values
-            self.since = -1
+            self.since = UNKNOWN_START
         return self._count(self.source.send(value), self.feeds)
 
     def _count(self, item: object, feeds: list[Counted]) -> object:
-        for each in (self, *feeds) if training_thread.is_current() else ():
-            each.taken += 1
+        if training_thread.is_current():
+            self.taken += 1
+            for feed in feeds:
+                feed.taken += 1
         return item
 
     def __getattr__(self, name: str) -> object:

@@ -44,13 +44,12 @@ LEFT_OUT = {
     *("fsspec", "s3fs", "gcsfs", "adlfs", "boto3", "botocore", "s3transfer", "aiobotocore", "google", "azure"),
     *("requests", "urllib3", "httpx", "httpcore", "aiohttp", "grpc", "zmq", "redis", "sqlalchemy", "huggingface_hub"),
     *("filelock", "ray", "submitit", "pycocotools", "_pytest", "coverage"),
-    *("streaming.base.dataset", "streaming.base.shared"),
 }
 """Packages whose objects are not walked. They hold connections, files and threads of one process, or only report. An
 adapter may add modules of its framework."""
 _COMPUTING = ("torch.nn.functional", "torch.utils.data._utils.collate", "math")
 _OPERATOR = "torch:_VariableFunctionsClass."
-_PLAIN_TYPES = {f"builtins:{each.__name__}": each for each in (int, float, bool, str, list, dict, set, tuple)}
+_PLAIN_TYPES = {f"builtins:{cls.__name__}": cls for cls in (int, float, bool, str, list, dict, set, tuple)}
 
 
 @functools.cache
@@ -76,30 +75,32 @@ def find(label: str) -> Any:
     """Return the class or function of this name, if its module is imported and walked."""
     module, _, name = label.partition(":")
     if is_walked(module) or module in _COMPUTING:
-        found = sys.modules.get(module, MISSING)
+        target = sys.modules.get(module, MISSING)
     else:
-        found = MISSING
+        target = MISSING
     for part in name.split("."):
-        found = getattr(found, "__dict__", {}).get(part, MISSING)
-    found = _unbound(found)
-    return found if label_of(found) == label else MISSING
+        target = getattr(target, "__dict__", {}).get(part, MISSING)
+    target = _unbound(target)
+    if label_of(target) != label:
+        return MISSING
+    return target
 
 
 def find_class(label: str) -> object:
     """Return what ``find`` does, or else the only class of this name: a function may have made it."""
-    found = find(label)
-    if found is MISSING and is_walked(label.partition(":")[0]):
+    cls = find(label)
+    if cls is MISSING and is_walked(label.partition(":")[0]):
         return _search(label)
-    return found
+    return cls
 
 
 @functools.cache
 def _search(label: str) -> object:
     name = label.partition(":")[2]
-    found = [each for each in subclasses(object) if each.__qualname__ == name and label_of(each) == label]
+    candidates = [cls for cls in subclasses(object) if cls.__qualname__ == name and label_of(cls) == label]
     # A function defines its class again in each call. They are interchangeable if they have bound the same values.
-    if len(set(map(_bound_values, found))) == 1:
-        return found[-1]
+    if len(set(map(_bound_values, candidates))) == 1:
+        return candidates[-1]
     return MISSING
 
 
@@ -107,12 +108,17 @@ def _bound_values(kind: type) -> tuple[object, ...]:
     """Return something that is equal for classes with the same bases, code, closures and class attributes."""
     bound: list[object] = list(kind.__bases__)
     for name, member in vars(kind).items():
-        function = member.fget if type(member) is property else _unbound(member)
+        if type(member) is property:
+            function = member.fget
+        else:
+            function = _unbound(member)
         if type(function) is types.FunctionType:
-            bound += [function.__code__, *(function.__defaults__ or ()), *map(contents, function.__closure__ or ())]
+            bound.append(function.__code__)
+            bound.extend(function.__defaults__ or ())
+            bound.extend(map(contents, function.__closure__ or ()))
         elif not name.startswith(("__", "_abc_")):
             bound.append(member)
-    return tuple(id(each) for each in bound if each is not kind)
+    return tuple(id(value) for value in bound if value is not kind)
 
 
 forget_classes = _search.cache_clear
@@ -141,8 +147,8 @@ def _may_be_called(label: str, libraries: Collection[str]) -> bool:
 def find_callable(label: str, libraries: Collection[str] = ()) -> object:
     """Return what ``find`` does, if a state may put it where the program calls it."""
     if label.startswith(_OPERATOR) and not label.endswith("from_file"):
-        found = vars(torch).get(label.removeprefix(_OPERATOR))
-        return found if label_of(found) == label else MISSING
+        operator = vars(torch).get(label.removeprefix(_OPERATOR))
+        return operator if label_of(operator) == label else MISSING
     if _may_be_called(label, libraries):
         return find(label)
     return _PLAIN_TYPES.get(label, MISSING)
@@ -151,9 +157,11 @@ def find_callable(label: str, libraries: Collection[str] = ()) -> object:
 def label_of_code(function: types.FunctionType) -> str:
     """Return the name of an inner function's code, which ``functools.wraps`` does not change."""
     code = function.__code__
-    plain = [each for each in code.co_consts if type(each) in (int, float)]
-    words = f" {(code.co_varnames, code.co_names, plain)}" if code.co_name == "<lambda>" else ""  # they have no names
-    return f"{function.__globals__.get('__name__')}:{code.co_name}({','.join(code.co_freevars)}){words}"
+    label = f"{function.__globals__.get('__name__')}:{code.co_name}({','.join(code.co_freevars)})"
+    if code.co_name == "<lambda>":  # they have no names
+        numbers = [constant for constant in code.co_consts if type(constant) in (int, float)]
+        label += f" {(code.co_varnames, code.co_names, numbers)}"
+    return label
 
 
 def new_closure(label: str, code_label: str, libraries: Collection[str]) -> object:
@@ -161,23 +169,29 @@ def new_closure(label: str, code_label: str, libraries: Collection[str]) -> obje
     module = sys.modules.get(code_label.partition(":")[0])
     if module is None or not _may_be_called(code_label, libraries):
         return MISSING
-    running = (each.f_code for each in stack(sys._getframe()) if each.f_globals is vars(module))
-    outer = {*running, *(each.__code__ for each in _functions(vars(module), module.__name__))}
-    made = (
-        types.FunctionType(code, vars(module), closure=tuple(types.CellType() for _ in code.co_freevars))
-        for code in {code for each in outer for code in inner_code(each)}
-    )
-    found = [each for each in made if label_of_code(each) == code_label]
-    if len(found) != 1:
+
+    outer_codes = {frame.f_code for frame in stack(sys._getframe()) if frame.f_globals is vars(module)}
+    outer_codes.update(function.__code__ for function in _functions(vars(module), module.__name__))
+    inner_codes = {code for outer_code in outer_codes for code in inner_code(outer_code)}
+
+    matches = []
+    for code in inner_codes:
+        empty_cells = tuple(types.CellType() for _ in code.co_freevars)
+        candidate = types.FunctionType(code, vars(module), closure=empty_cells)
+        if label_of_code(candidate) == code_label:
+            matches.append(candidate)
+    if len(matches) != 1:
         return MISSING
-    found[0].__module__, _, found[0].__qualname__ = label.partition(":")
-    return found[0]
+
+    closure = matches[0]
+    closure.__module__, _, closure.__qualname__ = label.partition(":")
+    return closure
 
 
 def _functions(held: Mapping[str, object], module: str, depth: int = 2) -> Iterator[types.FunctionType]:
-    for each in list(held.values()):
-        inner = _unbound(each)
-        if type(inner) is types.FunctionType and inner.__globals__.get("__name__") == module:
-            yield inner
-        elif depth and issubclass(type(each), type) and vars(each).get("__module__") == module:
-            yield from _functions(vars(each), module, depth - 1)
+    for member in list(held.values()):
+        function = _unbound(member)
+        if type(function) is types.FunctionType and function.__globals__.get("__name__") == module:
+            yield function
+        elif depth and issubclass(type(member), type) and vars(member).get("__module__") == module:
+            yield from _functions(vars(member), module, depth - 1)

@@ -13,7 +13,7 @@ import uuid
 from array import array
 from collections.abc import Callable
 from pathlib import PosixPath, PurePosixPath
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 
@@ -32,12 +32,25 @@ class Records(bytes):
     """The older part of a log, encoded. It is the first item of the list's node, and stands for many dictionaries."""
 
 
+class StateAccessor(Protocol):
+    """Gets and sets the state of a library's objects, which is then captured instead of their attributes."""
+
+    def matches(self, cls: type, /) -> bool: ...
+
+    def get_state(self, value: Any, /) -> object: ...
+
+    def set_state(self, value: Any, state: Any, /) -> None: ...
+
+
+state_accessors: list[StateAccessor] = []
+"""Filled by the registry of data loader kinds."""
+
 _VALUES: dict[type, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
     str: (str, str),
     bytes: (bytes, bytes),
     Records: (bytes, Records),
     complex: (repr, complex),
-    range: (lambda each: [each.start, each.stop, each.step], lambda data: range(*data)),
+    range: (lambda value: [value.start, value.stop, value.step], lambda data: range(*data)),
     PosixPath: (str, PosixPath),
     PurePosixPath: (str, PurePosixPath),
     decimal.Decimal: (str, decimal.Decimal),
@@ -45,9 +58,12 @@ _VALUES: dict[type, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
     uuid.UUID: (str, uuid.UUID),
     datetime.datetime: (datetime.datetime.isoformat, datetime.datetime.fromisoformat),
     datetime.date: (datetime.date.isoformat, datetime.date.fromisoformat),
-    datetime.timedelta: (lambda each: [each.days, each.seconds, each.microseconds], lambda d: datetime.timedelta(*d)),
+    datetime.timedelta: (
+        lambda value: [value.days, value.seconds, value.microseconds],
+        lambda data: datetime.timedelta(*data),
+    ),
     torch.Size: (list, torch.Size),
-    torch.dtype: (lambda each: str(each).removeprefix("torch."), lambda data: DTYPES.get(data, MISSING)),
+    torch.dtype: (lambda value: str(value).removeprefix("torch."), lambda data: DTYPES.get(data, MISSING)),
     torch.device: (str, torch.device),
 }
 _MAKERS = {kind.__name__: make for kind, (_, make) in _VALUES.items()}
@@ -63,7 +79,8 @@ def viewer(kind: type) -> Callable[[Any], GraphNode] | None:
     numpy = sys.modules.get("numpy")
     label = names.label_of(kind)
     if kind in _VALUES:
-        return lambda value: GraphNode(Kind.VALUE, kind.__name__, data=_VALUES[kind][0](value))
+        to_data, _ = _VALUES[kind]
+        return lambda value: GraphNode(Kind.VALUE, kind.__name__, data=to_data(value))
     if issubclass(kind, enum.Enum):
         return lambda value: GraphNode(Kind.VALUE, label, data=str(value._name_))
     if numpy is not None and issubclass(kind, (numpy.number, numpy.bool_, numpy.str_, numpy.datetime64)):
@@ -74,28 +91,32 @@ def viewer(kind: type) -> Callable[[Any], GraphNode] | None:
         return _table
     if label.startswith("pandas") and kind.__name__ in ("Period", "Timestamp", "Timedelta"):
         return _pandas_time
-    if _is_of_grain(kind):
-        return lambda value: GraphNode(Kind.STATE, label, data=json.dumps(encode(value.get_state(), (label,))))
-    generators = (numpy.random.Generator, numpy.random.RandomState) if numpy is not None else ()
-    has_state = issubclass(kind, (torch.Generator, random.Random, io.StringIO, *generators)) or label == SHARED
+
+    accessor = _find_accessor(kind)
+    if accessor is not None:
+        return lambda value: GraphNode(Kind.STATE, label, data=json.dumps(encode(accessor.get_state(value), (label,))))
+
+    stateful_types: tuple[type, ...] = (torch.Generator, random.Random, io.StringIO)
+    if numpy is not None:
+        stateful_types += (numpy.random.Generator, numpy.random.RandomState)
+    has_state = issubclass(kind, stateful_types) or label == SHARED
     if has_state and not issubclass(kind, random.SystemRandom):
         return lambda value: GraphNode(Kind.STATE, label, data=_state_of(value))
     return None
 
 
-def _is_of_grain(kind: type) -> bool:
-    """Return whether it is an iterator of Grain. Threads change its parts, so only its own state tells its place."""
-    return any(each.__name__ == "DatasetIterator" and each.__module__.startswith("grain.") for each in kind.__mro__)
+def _find_accessor(cls: type) -> StateAccessor | None:
+    return next((accessor for accessor in state_accessors if accessor.matches(cls)), None)
 
 
 def _mapped(value: Any) -> GraphNode:
     """An array that shows a part of a file, and cannot change it, is known by that part."""
-    whole = value
-    while type(whole.base) is type(value):
-        whole = whole.base
+    root = value
+    while type(root.base) is type(value):
+        root = root.base
     if value.mode != "r" or not value.filename or not value.flags.c_contiguous or value.dtype.names or not value.size:
         return GraphNode(Kind.INERT, "numpy:memmap")
-    offset = whole.offset + value.ctypes.data - whole.ctypes.data
+    offset = root.offset + value.ctypes.data - root.ctypes.data
     return GraphNode(Kind.VALUE, _MAPPED, data=[str(value.filename), value.dtype.str, offset, list(value.shape)])
 
 
@@ -103,7 +124,7 @@ def _table(frame: Any) -> GraphNode:
     """A small table of plain cells has a state, as one that sums up metrics. Of another, only the shape is compared."""
     label = names.label_of(type(frame))
     if frame.size <= MAX_CELLS:
-        columns = [[str(each.dtype), each.tolist()] for _, each in frame.items()]
+        columns = [[str(column.dtype), column.tolist()] for _, column in frame.items()]
         with contextlib.suppress(TypeError, ValueError):  # it has other cells
             state = [frame.index.tolist(), frame.columns.tolist(), columns]
             return GraphNode(Kind.STATE, label, data=json.dumps(state, default=_of_numpy))
@@ -115,14 +136,17 @@ def _pandas_time(value: Any) -> GraphNode:
     if name == "Period":
         return GraphNode(Kind.VALUE, _PANDAS + name, data=[value.ordinal, value.freqstr])
     zone = getattr(value, "tz", None)
-    data = [int(value.asm8.view("i8")), value.asm8.dtype.str, zone and str(zone)]
+    if zone:
+        zone = str(zone)
+    data = [int(value.asm8.view("i8")), value.asm8.dtype.str, zone]
     return GraphNode(Kind.VALUE, _PANDAS + name, data=data)
 
 
 def _make_pandas_time(name: str, data: list[Any]) -> object:
     pandas = sys.modules["pandas"]
     if name == "Period":
-        return pandas.Period(ordinal=data[0], freq=data[1])
+        ordinal, frequency = data
+        return pandas.Period(ordinal=ordinal, freq=frequency)
     count, dtype, zone = data
     raw = sys.modules["numpy"].int64(count).view(dtype)
     if name == "Timedelta":
@@ -138,13 +162,19 @@ def _of_numpy(cell: Any) -> object:
 
 def _fill_table(frame: Any, state: str) -> None:
     pandas = sys.modules["pandas"]
-    (index, titles, columns) = json.loads(state)
-    made = pandas.DataFrame({at: pandas.Series(cells, dtype=dtype) for at, (dtype, cells) in enumerate(columns)})
-    made.index, made.columns = (
-        here if json.dumps(here.tolist(), default=str) == json.dumps(then) else then
-        for here, then in ((frame.index, index), (frame.columns, titles))
-    )
-    frame._update_inplace(made)
+    index, titles, columns = json.loads(state)
+    series = {position: pandas.Series(cells, dtype=dtype) for position, (dtype, cells) in enumerate(columns)}
+    restored = pandas.DataFrame(series)
+    restored.index = _restored_axis(frame.index, index)
+    restored.columns = _restored_axis(frame.columns, titles)
+    frame._update_inplace(restored)
+
+
+def _restored_axis(live_axis: Any, saved_labels: list[object]) -> object:
+    """Return the live axis of a DataFrame if it has the saved labels, which keeps its type. Else return the labels."""
+    if json.dumps(live_axis.tolist(), default=str) == json.dumps(saved_labels):
+        return live_axis
+    return saved_labels
 
 
 def is_table(node: GraphNode) -> bool:
@@ -153,7 +183,8 @@ def is_table(node: GraphNode) -> bool:
 
 def make_value(node: GraphNode) -> object:
     if node.label == _MAPPED:
-        (path, dtype, offset, shape), numpy = node.data, sys.modules["numpy"]
+        path, dtype, offset, shape = node.data
+        numpy = sys.modules["numpy"]
         if numpy.dtype(dtype).hasobject:
             return MISSING
         return numpy.memmap(path, dtype, "r", offset, tuple(shape))
@@ -163,9 +194,9 @@ def make_value(node: GraphNode) -> object:
         return _make_pandas_time(node.label.removeprefix(_PANDAS), node.data)
     if node.label.startswith(_NUMPY):
         return sys.modules["numpy"].frombuffer(node.data, dtype=node.label.removeprefix(_NUMPY))[0]
-    kind = names.find_class(node.label)
-    if isinstance(kind, enum.EnumMeta):
-        return kind.__members__.get(node.data, MISSING)
+    cls = names.find_class(node.label)
+    if isinstance(cls, enum.EnumMeta):
+        return cls.__members__.get(node.data, MISSING)
     return MISSING
 
 
@@ -187,18 +218,24 @@ def _state_of(value: Any) -> object:
 def with_state(node: GraphNode, live: Any) -> object:
     """Return an object with the node's state: ``live``, or a new one if that is missing."""
     data = node.data
-    live = _fresh(node) if live is MISSING else live
+    if live is MISSING:
+        live = _fresh(node)
+
     if isinstance(live, torch.Generator):
-        live.set_state(torch.frombuffer(bytearray(data[1]), dtype=torch.uint8))
+        _device, raw_state = data
+        live.set_state(torch.frombuffer(bytearray(raw_state), dtype=torch.uint8))
     elif isinstance(live, random.Random):
-        random.Random.setstate(live, (data[0], tuple(array("I", data[1])), data[2]))
+        version, words, gauss = data
+        random.Random.setstate(live, (version, tuple(array("I", words)), gauss))
     elif isinstance(live, io.StringIO):
         if data is not None and not live.closed:
-            live.__setstate__((data[0], live.__getstate__()[1], data[1], None))  # type: ignore[attr-defined, index]
+            text, position = data
+            newline = live.__getstate__()[1]  # type: ignore[index]
+            live.__setstate__((text, newline, position, None))  # type: ignore[attr-defined]
     elif is_table(node) and live is not MISSING:
         _fill_table(live, data)
-    elif _is_of_grain(type(live)):
-        live.set_state(decode(json.loads(data)))
+    elif (accessor := _find_accessor(type(live))) is not None:
+        accessor.set_state(live, decode(json.loads(data)))
     elif rng.is_generator(live):
         rng.set_state_of(live, json.loads(data))
     elif live is not MISSING:
@@ -212,8 +249,16 @@ def _fresh(node: GraphNode) -> object:
     if is_table(node) and "pandas" in sys.modules:
         return sys.modules["pandas"].DataFrame()
     if node.label.startswith("torch"):
-        return torch.Generator(node.data[0])
+        device = node.data[0]
+        return torch.Generator(device)
     if node.label.startswith("numpy") and numpy is not None:
-        bits = getattr(numpy.random, next(each for each in _BIT_GENERATORS if f'"{each}"' in node.data))
-        return (numpy.random.Generator if name == "Generator" else numpy.random.RandomState)(bits(0))
-    return {"random:Random": random.Random, "_io:StringIO": io.StringIO}.get(node.label, lambda: MISSING)()
+        algorithm = next(candidate for candidate in _BIT_GENERATORS if f'"{candidate}"' in node.data)
+        bit_generator = getattr(numpy.random, algorithm)(0)
+        if name == "Generator":
+            return numpy.random.Generator(bit_generator)
+        return numpy.random.RandomState(bit_generator)
+    if node.label == "random:Random":
+        return random.Random()
+    if node.label == "_io:StringIO":
+        return io.StringIO()
+    return MISSING

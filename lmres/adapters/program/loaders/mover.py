@@ -6,16 +6,14 @@ loader                                              how it is moved
 a map-style data set                                its pass begins again as it did, and the sampler skips the indices
 with workers                                        the same; each worker loads its last note and fetches what follows
 a stream in this process                            its generators are written like all others
-a stream that cannot be seen into, with a state     it loads its own state, and so does a loader of torchdata
-a stream of Mosaic                                  it is told its epoch, and how many samples to leave out
+a stream that cannot be seen into, with a state     it loads its own state
+a loader or a dataset of a registered kind          the kind sets its position; see ``kinds.base``
 a stream that cannot be seen into, without a state  it is read up to its place
 =================================================== ==================================================================
 
 A stream is also read up to its place if its state lacks its shuffle buffer, or if another way has proved wrong.
 """
 
-import functools
-import itertools
 import time
 from collections.abc import Mapping
 from dataclasses import KW_ONLY, dataclass
@@ -28,8 +26,9 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter as LoaderIterator
 
 from lmres.adapters.capture import rng
 from lmres.adapters.program.loaders import streams
+from lmres.adapters.program.loaders.kinds import registry
 from lmres.adapters.program.loaders.passes import Pass, Passes, PassMove, PassPlace, is_stream, length_of, pass_of
-from lmres.adapters.program.loaders.workers import WorkerNote
+from lmres.adapters.program.loaders.workers import WorkerNote, skippable_batches
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.variables import write
 from lmres.adapters.variables.frames import MISSING
@@ -42,7 +41,7 @@ from lmres.system.log_output import say
 PROGRESS_EVERY_S = 5.0
 FIRST_BATCHES = 64
 _DIFFERS = "the data order differs"
-IN_THREAD = f"{_DIFFERS}: another thread takes the batches"
+IN_THREAD = f"{_DIFFERS}: another thread reads the data loader, so its position cannot be restored"
 
 
 @dataclass(eq=False)
@@ -59,8 +58,10 @@ class Mover:
     has_loaded: bool = False
 
     def __post_init__(self) -> None:
-        self.has_read = self.has_set = False
-        """A stream was read up to its place; a pass has got a state instead."""
+        self.has_read = False
+        """A stream was reread up to its position."""
+        self.has_set = False
+        """A pass was restored from a state instead."""
         self.differences: list[str] = []
         self.faults: list[str] = []
         self.doubts: list[str] = []
@@ -70,69 +71,127 @@ class Mover:
 
     def __call__(self, node: GraphNode, live: object, put: write.Place) -> tuple[object, bool]:
         """See ``Rules.move_pass``."""
-        known, count = self._moved.get(id(node), (None, 0))
-        mine = pass_of(live)
-        loader = put("loader", mine.loader() if mine is not None else MISSING)
+        moved_iterator, moved_to = self._moved.get(id(node), (None, 0))
+        live_pass = pass_of(live)
+        live_loader = live_pass.loader() if live_pass is not None else MISSING
+        loader = put("loader", live_loader)
         place = PassPlace(*node.data)
         parts = node.parts()
-        is_trusted = not (self.is_others or self.reads_again)
-        is_written = "stream" in parts and is_trusted and not hides(self._graph, parts["stream"])
-        if known is not None and not is_written and (now := pass_of(known)) is not None and now.delivered == count:
-            return known, False
-        if loader is MISSING or place.is_in_thread:
-            self.differences.append(IN_THREAD if place.is_in_thread else f"{_DIFFERS}: a data loader is missing")
+        is_from_graph = "stream" in parts and self._trusts_states and not hides(self._graph, parts["stream"])
+
+        if moved_iterator is not None and not is_from_graph:
+            moved_pass = pass_of(moved_iterator)
+            if moved_pass is not None and moved_pass.delivered == moved_to:
+                return moved_iterator, False
+        if place.is_in_thread:
+            self.differences.append(IN_THREAD)
             return live, False
-        iterator = known if known is not None else self._iterator(node, live, loader)
-        state = None
-        if is_written:
-            fetcher = iterator._dataset_fetcher
-            if (stream := put("stream", fetcher.dataset_iter)) is MISSING:
-                self.differences.append(f"{_DIFFERS}: {_name(iterator)} could not be set to its place")
-            else:
-                fetcher.dataset_iter, fetcher.ended = stream, put("ended", MISSING)
-                _pass(iterator).take_over(place)
-                _count(iterator, place.delivered)
+        if loader is MISSING:
+            self.differences.append(f"{_DIFFERS}: a data loader is missing in the restarted program")
+            return live, False
+
+        iterator = moved_iterator
+        if iterator is None:
+            iterator = self._iterator(node, live, loader)
+        if is_from_graph:
+            self._restore_from_graph(iterator, place, put)
+            has_used_state = True
         elif "origin" in parts:
-            origin = dict(put("origin", MISSING))
-            if is_trusted and place.batch_size and streams.can_skip(loader.dataset):
-                state = origin
-            else:
-                state = None
-            with rng.kept_rng():
-                self._move_told(iterator, loader, place, origin, skips=state is not None)
+            has_used_state = self._restore_seekable(iterator, loader, place, dict(put("origin", MISSING)))
         else:
-            lacks_buffer = is_stream(iterator) and streams.lacks_buffer(loader.dataset)
-            is_trusted = is_trusted and not (lacks_buffer and not self.has_loaded)
-            state = put("state", MISSING) if "state" in parts and is_trusted else None
-            if state is not None and lacks_buffer:
-                self.differences.append(f"{_DIFFERS}: the state of {_name(iterator)} lacks its shuffle buffer")
-            if not is_trusted and is_stream(iterator):
-                place = place._replace(notes={worker: note for worker, note in place.notes.items() if not note[0]})
-            with rng.kept_rng():
-                self.move(iterator, loader, place, state)
-        has_notes = is_stream(iterator) and any(note[0] for note in place.notes.values())
-        is_set = is_written or state is not None or has_notes
-        _pass(iterator).doubt_until(place.delivered + FIRST_BATCHES if is_set else 0)
-        if is_set:
+            has_used_state = self._restore_from_state(iterator, loader, node, put)
+
+        if has_used_state:
+            _pass(iterator).doubt_until(place.delivered + FIRST_BATCHES)
             self.has_set = True
-        elif is_stream(iterator):
-            self.has_read = True
+        else:
+            _pass(iterator).doubt_until(0)
+            if is_stream(iterator):
+                self.has_read = True
         self._moved[id(node)] = iterator, _pass(iterator).delivered
-        return iterator, known is None or not is_written
+        has_moved = moved_iterator is None or not is_from_graph
+        return iterator, has_moved
+
+    @property
+    def _trusts_states(self) -> bool:
+        return not (self.is_others or self.reads_again)
 
     def _iterator(self, node: GraphNode, live: object, loader: DataLoader) -> LoaderIterator:
-        taken = {id(each) for each, _ in self._moved.values()}
-        for each in (live, *self._passes):
-            mine = pass_of(each)
-            is_free = mine is not None and id(each) not in taken and label_of(type(each)) == node.label
-            if is_free and (_pass(each).loader() is loader or (each is live and not node.parts().get("stream"))):
-                return each
+        used_ids = {id(iterator) for iterator, _ in self._moved.values()}
+        for candidate in (live, *self._passes):
+            loader_pass = pass_of(candidate)
+            if loader_pass is None or id(candidate) in used_ids or label_of(type(candidate)) != node.label:
+                continue
+            if loader_pass.loader() is loader or (candidate is live and not node.parts().get("stream")):
+                return candidate
         with rng.kept_rng():
             return loader._get_iterator()
 
+    def _restore_from_graph(self, iterator: LoaderIterator, place: PassPlace, put: write.Place) -> None:
+        """Restore the iterator of an in-process stream from its captured variables."""
+        fetcher = iterator._dataset_fetcher
+        stream = put("stream", fetcher.dataset_iter)
+        if stream is MISSING:
+            self.differences.append(f"{_DIFFERS}: the position of {_name(iterator)} could not be restored")
+            return
+        fetcher.ended = put("ended", MISSING)
+        fetcher.dataset_iter = stream
+        _pass(iterator).take_over(place)
+        _count(iterator, place.delivered)
+
+    def _restore_seekable(
+        self, iterator: LoaderIterator, loader: DataLoader, place: PassPlace, origin: dict[str, Any]
+    ) -> bool:
+        """Restore a pass over a dataset of a ``SeekableStreamKind``. Return whether that relies on a saved state."""
+        dataset = loader.dataset
+        kind = registry.find_seekable_kind(dataset)
+        if kind is None:
+            raise TypeError(f"the snapshot is of a seekable dataset, but the loader now has a {type(dataset).__name__}")
+        can_skip = self._trusts_states and bool(place.batch_size) and kind.can_skip(dataset)
+
+        with rng.kept_rng():
+            if loader.num_workers:
+                iterator._shutdown_workers()
+            count = self._scaled(place, loader)
+            if can_skip and loader.batch_size not in (None, place.batch_size):
+                count = place.delivered * place.batch_size // loader.batch_size
+
+            skipped = count
+            if place.is_over:
+                kind.seek_to_end(dataset, origin)
+            elif can_skip:
+                kind.seek(dataset, origin, count * loader.batch_size)
+            else:
+                kind.seek(dataset, origin, 0)
+                skipped = 0
+            self._begin(iterator, loader, place, None, {}, skipped, origin)
+            self._fetch(iterator, count - skipped, [])
+        return can_skip or _has_worker_positions(iterator, place)
+
+    def _restore_from_state(
+        self, iterator: LoaderIterator, loader: DataLoader, node: GraphNode, put: write.Place
+    ) -> bool:
+        """Restore a pass from its saved states, or else by skipping or rereading. Return whether a state was used."""
+        place = PassPlace(*node.data)
+        lacks_buffer = is_stream(iterator) and streams.lacks_buffer(loader.dataset)
+        is_trusted = self._trusts_states and (self.has_loaded or not lacks_buffer)
+
+        state = None
+        if is_trusted and "state" in node.names:
+            state = put("state", MISSING)
+        if state is not None and lacks_buffer:
+            self.differences.append(f"{_DIFFERS}: the state of {_name(iterator)} lacks its shuffle buffer")
+        if not is_trusted and is_stream(iterator):
+            initial_notes = {worker: note for worker, note in place.notes.items() if not WorkerNote(*note).count}
+            place = place._replace(notes=initial_notes)
+
+        with rng.kept_rng():
+            self.move(iterator, loader, place, state)
+        return state is not None or _has_worker_positions(iterator, place)
+
     def move(self, iterator: LoaderIterator, loader: DataLoader, place: PassPlace, state: Any = None) -> None:
         """Begin the pass again in the same object, which the program holds. This draws from the generators."""
-        held = list(_pass(iterator).batches)
+        stale_batches = list(_pass(iterator).batches)
         if state is not None and not loader.num_workers and is_stream(iterator):
             self._load_later(iterator, loader, place, state)
             return
@@ -140,58 +199,54 @@ class Mover:
             iterator._shutdown_workers()
         if not self.is_others:
             _pass(iterator).restore_sampler(place, loader)
+
         count = self._scaled(place, loader)
-        is_same = count == place.delivered and not self.is_others
-        noted = place.notes.items() if is_same else ()
-        notes = {int(worker): WorkerNote(*note) for worker, note in noted if worker < loader.num_workers}
+        is_same_position = count == place.delivered and not self.is_others
+        notes = {}
+        if is_same_position:
+            stale_batches = []  # the snapshot has the right ones
+            for worker, note in place.notes.items():
+                if worker < loader.num_workers:
+                    notes[int(worker)] = WorkerNote(*note)
+
         # Workers that persist go to the end of a pass that is over, since they carry their state into the next one.
-        runs_out = place.is_over and loader.persistent_workers and state is None and len(notes) == loader.num_workers
-        place = place._replace(is_over=False, indices=0) if runs_out else place
+        has_all_notes = len(notes) == loader.num_workers
+        must_exhaust = place.is_over and loader.persistent_workers and state is None and has_all_notes
+        if must_exhaust:
+            place = place._replace(is_over=False, indices=0)
+
         if state is not None or place.is_over:  # no worker has anything to catch up on
             notes = {worker: WorkerNote(0, note.data) for worker, note in notes.items()}
             skipped = count
-        elif is_same and loader.num_workers:
-            counts = (notes[worker].count if worker in notes else 0 for worker in range(loader.num_workers))
-            skipped = min(counts) * loader.num_workers
+        elif is_same_position and loader.num_workers:
+            skipped = skippable_batches(notes, loader.num_workers)
         elif is_stream(iterator):
             skipped = 0
         else:
-            skipped = max(0, count - (0 if is_same else len(held)))
-        before = dict(getattr(loader.sampler, "__dict__", {}))
+            skipped = max(0, count - len(stale_batches))
+
+        sampler_attributes = dict(getattr(loader.sampler, "__dict__", {}))
         self._begin(iterator, loader, place, state, notes, skipped)
         if state is not None and not loader.num_workers:
             # The sampler may look at what it has loaded only at its first index, and until then it is written.
             sampler = loader.sampler
-            after = getattr(loader.sampler, "__dict__", {})
-            if loaded := {name: each for name, each in after.items() if before.get(name) is not each}:
+            attributes = getattr(sampler, "__dict__", {})
+            loaded = {name: value for name, value in attributes.items() if sampler_attributes.get(name) is not value}
+            if loaded:
                 _pass(iterator).load_later(state, lambda: vars(sampler).update(loaded))
-        lacking = count - skipped + (1 if runs_out else 0)  # only one more fetch shows the end
-        self._fetch(iterator, lacking, held if not is_same else [])
-        mine = _pass(iterator)
-        is_checked = not self.is_others and state is None and not place.is_over
-        mine.move.draws.clear()
-        if mine.problem:
-            self.differences.append(f"{_DIFFERS}: a loader worker could not load its state ({mine.problem})")
-        elif is_checked and place.indices not in (0, mine.place(iterator).indices):
-            self.differences.append(f"{_DIFFERS}: a data loader gives other samples at the same place")
 
-    def _move_told(
-        self, iterator: LoaderIterator, loader: DataLoader, place: PassPlace, origin: dict[str, Any], *, skips: bool
-    ) -> None:
-        """Move the pass of a stream that can be told how many batches to leave out."""
-        if loader.num_workers:
-            iterator._shutdown_workers()
-        dataset = loader.dataset
-        count = self._scaled(place, loader)
-        if skips and loader.batch_size not in (None, place.batch_size):
-            count = place.delivered * place.batch_size // loader.batch_size
-        if place.is_over:
-            dataset.next_epoch = max(dataset.next_epoch, origin["epoch"] + 1)
-        else:
-            streams.load_after(dataset, origin, count * loader.batch_size if skips else 0)
-        skipped = count if skips or place.is_over else 0
-        self._begin(iterator, loader, place, None, {}, skipped, origin)
-        self._fetch(iterator, count - skipped, [])
+        remaining = count - skipped
+        if must_exhaust:
+            remaining += 1  # only one more fetch shows the end
+        self._fetch(iterator, remaining, stale_batches)
+
+        loader_pass = _pass(iterator)
+        loader_pass.move.draws.clear()
+        can_compare = not self.is_others and state is None and not place.is_over
+        if loader_pass.problem:
+            self.differences.append(f"{_DIFFERS}: a loader worker could not load its state ({loader_pass.problem})")
+        elif can_compare and place.indices not in (0, loader_pass.place(iterator).indices):
+            self.differences.append(f"{_DIFFERS}: a data loader returned different samples at the restored position")
 
     def note_length(self, then: int, now: int) -> None:
         """Note that a pass has another number of batches now."""
@@ -206,10 +261,12 @@ class Mover:
             self.note_length(place.length, length)
             if not place.delivered:
                 return 0
-            return min(length, max(1, (place.delivered - 1) * length // place.length + 1))
-        left = place.length - place.delivered  # the program may leave out the batches before its own checkpoint
-        if left < length < place.length:
-            return length - left
+            scaled = (place.delivered - 1) * length // place.length + 1
+            return min(length, max(1, scaled))
+
+        remaining = place.length - place.delivered  # the program may leave out the batches before its own checkpoint
+        if remaining < length < place.length:
+            return length - remaining
         return place.delivered
 
     def _begin(
@@ -222,39 +279,47 @@ class Mover:
         skipped: int,
         origin: dict[str, Any] | None = None,
     ) -> None:
+        kind = registry.find_loader_kind(loader)
+
         def skip() -> None:
             if place.first and not self.is_others:
                 rng.set_rng(rng.unpack(place.first))
-            indices = iterator._sampler_iter
-            _pass(iterator).skip(indices, skipped if state is None and not place.is_over else 0)
+            index_count = skipped if state is None and not place.is_over else 0
+            _pass(iterator).skip(iterator._sampler_iter, index_count)
             if state is None and place.is_over:
                 iterator._sampler_iter = iter(())
-            elif state is not None and type(indices) is itertools.islice:  # torchdata skips lazily without a state
-                iterator._sampler_iter = itertools.chain(list(itertools.islice(indices, 1)), indices)
+            elif state is not None and kind is not None:
+                kind.on_first_index(iterator)
 
+        move = PassMove(notes, began_s=place.began_s)
         if loader.num_workers and state is None:
-            rounds = skipped // loader.num_workers
-        else:
-            rounds = 0
-        move = PassMove(notes, rounds, skip if place.first or skipped else None, began_s=place.began_s)
+            move.rounds = skipped // loader.num_workers
+        if place.first or skipped:
+            move.before_first = skip
         if not self.is_others:
             rng.set_rng(rng.unpack(place.made))
             if state is None and not is_stream(iterator):
                 move.draws = {int(position): packed for position, packed in (place.draws or {}).items()}
-        self._passes.move_next(move, place.indices if is_stream(iterator) else 0)
-        type(iterator).__init__(iterator, loader, *([state] if streams.is_stateful(loader) else []))
+        first_batch_hash = place.indices if is_stream(iterator) else 0
+        self._passes.move_next(move, first_batch_hash)
+
+        if kind is None:
+            type(iterator).__init__(iterator, loader)
+        else:
+            kind.restart(loader, iterator, state)
         _pass(iterator).begin_at(skipped, origin, is_over=place.is_over)
         if state is None:
             _count(iterator, skipped)
 
     def _load_later(self, iterator: LoaderIterator, loader: DataLoader, place: PassPlace, state: Any) -> None:
         def load() -> None:
-            if streams.is_stateful(loader):
-                with rng.kept_rng():
-                    iterator.load_state_dict(state)
-                _pass(iterator).take_over(place)
-            else:
+            kind = registry.find_loader_kind(loader)
+            if kind is None:
                 streams.load(iterator._dataset_fetcher, state)
+                return
+            with rng.kept_rng():
+                kind.restart_stream(loader, iterator, state)
+            _pass(iterator).take_over(place)
 
         _pass(iterator).take_over(place)
         _count(iterator, place.delivered)
@@ -262,57 +327,69 @@ class Mover:
 
     def _fetch(self, iterator: LoaderIterator, count: int, held: list[object]) -> None:
         """Fetch so many batches. The last ones replace the contents of those that the program holds."""
-        mine = _pass(iterator)
-        before = rng.pack(rng.get_rng())
-        told_s = time.monotonic()
+        loader_pass = _pass(iterator)
+        rng_before = rng.pack(rng.get_rng())
+        last_log_s = time.monotonic()
         for number in range(count):
             try:
                 next(iterator)
             except ResumeError:
-                self.faults.append(f"{_name(iterator)} cannot load its own state")
+                self.faults.append(f"{_name(iterator)} failed to load its saved state")
                 self._passes.note_error()
                 return
             except Exception as error:  # the program has met this error before, and has gone on
                 pass_on(error)
-            if mine.is_over:
+            if loader_pass.is_over:
                 break
-            if time.monotonic() - told_s >= PROGRESS_EVERY_S:
-                told_s = time.monotonic()
+            if time.monotonic() - last_log_s >= PROGRESS_EVERY_S:
+                last_log_s = time.monotonic()
                 say(
-                    f"lmres: {_name(iterator)} has no state that can be loaded, so it is read up to its place:"
+                    f"lmres: {_name(iterator)} has no usable saved state; rereading it to restore its position:"
                     f" batch {number} of {count}"
                 )
-        for old, new in zip(reversed(held), reversed(mine.batches), strict=False):
-            overwrite(old, new)
-        if count and not held and not mine.workers and before != rng.pack(rng.get_rng()):
+
+        for stale_batch, fetched_batch in zip(reversed(held), reversed(loader_pass.batches), strict=False):
+            overwrite(stale_batch, fetched_batch)
+        if count and not held and not loader_pass.workers and rng_before != rng.pack(rng.get_rng()):
             self.doubts.append(
-                f"{_name(iterator)} was read again, and draws from the process's random generators:"
-                " give it one of its own"
+                f"{_name(iterator)} was read again and uses the global random generators, so its data may differ;"
+                " give it its own generator"
             )
 
 
 def _pass(iterator: LoaderIterator) -> Pass:
-    mine = pass_of(iterator)
-    assert mine is not None
-    return mine
+    loader_pass = pass_of(iterator)
+    assert loader_pass is not None
+    return loader_pass
+
+
+def _has_worker_positions(iterator: LoaderIterator, place: PassPlace) -> bool:
+    """Return whether a DataLoader worker has saved a position in the middle of its stream."""
+    return is_stream(iterator) and any(WorkerNote(*note).count for note in place.notes.values())
 
 
 def _count(iterator: LoaderIterator, delivered: int) -> None:
     iterator._num_yielded = delivered
-    if hasattr(iterator, "_sampler_iter_yielded"):
-        iterator._sampler_iter_yielded = delivered + (_pass(iterator).asked if _pass(iterator).workers else 0)
+    loader_pass = _pass(iterator)
+    if loader_pass.kind is not None:
+        prefetched = loader_pass.asked if loader_pass.workers else 0
+        loader_pass.kind.set_sampler_count(iterator, delivered + prefetched)
 
 
 def _name(iterator: LoaderIterator) -> str:
     if is_stream(iterator):
-        return f"the stream {type(iterator._dataset).__name__}"
+        return f"the iterable dataset {type(iterator._dataset).__name__}"
     return "a data loader"
 
 
 def overwrite(old: Any, new: Any) -> None:
     """Give the tensors of a batch the values of another one."""
-    tensors = functools.partial(filter, torch.is_tensor)
-    old, new = (dict(each) if isinstance(each, Mapping) else each for each in (old, new))
-    for mine, right in zip(tensors(pytree.tree_leaves(old)), tensors(pytree.tree_leaves(new)), strict=False):
-        if type(mine) is type(right) is torch.Tensor and mine.dtype == right.dtype:
-            mine.data = right.to(mine.device)
+    for target, source in zip(_tensors_in(old), _tensors_in(new), strict=False):
+        if type(target) is type(source) is torch.Tensor and target.dtype == source.dtype:
+            target.data = source.to(target.device)
+
+
+def _tensors_in(batch: object) -> list[torch.Tensor]:
+    if isinstance(batch, Mapping):
+        batch = dict(batch)
+    return [leaf for leaf in pytree.tree_leaves(batch) if torch.is_tensor(leaf)]

@@ -22,9 +22,9 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter as LoaderIterator
 from lmres.adapters.capture import rng
 from lmres.adapters.interpose import patches, table, training_thread
 from lmres.adapters.program.loaders import streams
+from lmres.adapters.program.loaders.kinds import registry
 from lmres.adapters.program.loaders.sampler_draws import SamplerDraws
-from lmres.adapters.program.loaders.streams import is_stateful
-from lmres.adapters.program.loaders.workers import Restart, Task, WorkerAnswer, WorkerNote
+from lmres.adapters.program.loaders.workers import Restart, Task, WorkerAnswer, WorkerNote, skippable_batches
 from lmres.adapters.proof.step_hashes import hash_of_batch
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.spi.engine import Memory
@@ -84,9 +84,14 @@ class Pass:
     """One pass over a data loader, as an attribute of its iterator. ``PassPlace`` describes most of the fields."""
 
     def __init__(self, loader: DataLoader, made: bytes) -> None:
+        self.kind = registry.find_loader_kind(loader)
+        """None unless the loader tracks its own position."""
+        self.loader: Callable[[], DataLoader]
         # A loader may hold its iterator. If that held the loader too, neither would be freed.
-        holds = loader.persistent_workers or is_stateful(loader)
-        self.loader: Callable[[], DataLoader] = weakref.ref(loader) if holds else lambda: loader
+        if loader.persistent_workers or (self.kind is not None and self.kind.holds_iterator):
+            self.loader = weakref.ref(loader)
+        else:
+            self.loader = lambda: loader
         self.workers: int = loader.num_workers
         self.length = length_of(loader)
         self.made = made
@@ -112,13 +117,11 @@ class Pass:
     def place(self, iterator: LoaderIterator) -> PassPlace:
         indices = self.first_batch
         if self.indices is not None and not is_stream(iterator):
-            if hasattr(self.indices, "tolist"):
-                numbers = self.indices.tolist()
-            else:
-                numbers = self.indices
-            listed = numbers if isinstance(numbers, (list, tuple)) else [numbers]
-            indices = zlib.crc32(repr([n for n in listed if type(n) is int or " at 0x" not in repr(n)]).encode())
-        noted = (self.notes[at].count * self.workers if at in self.notes else 0 for at in range(self.workers))
+            indices = _hash_indices(self.indices)
+        skippable = self.delivered
+        if self.workers:
+            skippable = skippable_batches(self.notes, self.workers)
+
         return PassPlace(
             delivered=self.delivered,
             is_over=self.is_over,
@@ -131,13 +134,17 @@ class Pass:
             notes={worker: list(note) for worker, note in self.notes.items()},
             is_in_thread=self.is_in_thread,
             began_s=self.move.began_s or self.began_s,
-            draws=self.draws.states_from(min(noted, default=self.delivered) - 1),
+            draws=self.draws.states_from(skippable - 1),
         )
 
     def take_over(self, place: PassPlace) -> None:
         """Count as the captured pass from now on."""
-        self.made, self.first, self.sampler = place.made, place.first, place.sampler
-        self.delivered, self.is_over, self.first_batch = place.delivered, place.is_over, place.indices
+        self.made = place.made
+        self.first = place.first
+        self.sampler = place.sampler
+        self.delivered = place.delivered
+        self.is_over = place.is_over
+        self.first_batch = place.indices
 
     def begin_at(self, delivered: int, origin: dict[str, Any] | None, *, is_over: bool) -> None:
         """Count a moved pass as if it had delivered so many batches."""
@@ -159,8 +166,10 @@ class Pass:
 
     def restore_sampler(self, place: PassPlace, loader: DataLoader) -> None:
         """Do so unless a new setting has changed the size of the batches or the kind of the sampler."""
-        is_known = bool(place.sampler) and (loader.batch_size or 0) == place.batch_size
-        if is_known and (not self.sampler or classes(place.sampler)[:2] == classes(self.sampler)[:2]):
+        if not place.sampler or (loader.batch_size or 0) != place.batch_size:
+            return
+        # The first two classes are those of the batch sampler and the sampler.
+        if not self.sampler or classes(place.sampler)[:2] == classes(self.sampler)[:2]:
             thaw(place.sampler, sampled(loader))
 
     def doubt_until(self, batch: int) -> None:
@@ -172,19 +181,26 @@ class Pass:
 
     def begin_order(self) -> None:
         """Call it before an index is taken. At the first one it notes the generators, or skips to the place."""
-        before_first, self.move.before_first = self.move.before_first, None
+        before_first = self.move.before_first
+        self.move.before_first = None
         if before_first is not None:
             before_first()
         elif not self.first:
             self.first = rng.pack(rng.get_rng())
 
     def task(self, iterator: LoaderIterator, indices: object) -> Task:
-        loader = self.loader()
-        task = Task(indices, is_stateful(loader), is_stateful(loader) and is_stream(iterator))
-        if self.asked <= self.workers:  # torchdata may begin with any worker
-            own = {worker: note for worker, note in self.move.goals.items() if worker == self.asked - 1}
-            task.count, task.notes = self.move.rounds, self.move.goals if is_stateful(loader) else own
-            task.began_s = self.move.began_s if is_stream(iterator) and not is_stateful(loader) else 0.0
+        is_stateful = self.kind is not None and self.loader() is not None
+        task = Task(indices, is_stateful, is_stateful and is_stream(iterator))
+        if self.asked > self.workers:
+            return task
+
+        task.count = self.move.rounds
+        if is_stateful:  # such a loader may begin with any worker
+            task.notes = self.move.goals
+        else:
+            task.notes = {worker: note for worker, note in self.move.goals.items() if worker == self.asked - 1}
+            if is_stream(iterator):
+                task.began_s = self.move.began_s
         return task
 
     def take(self, answer: WorkerAnswer) -> object:
@@ -194,9 +210,20 @@ class Pass:
         return answer.batch
 
 
+def _hash_indices(indices: Any) -> int:
+    """Hash the indices of a batch, except for objects whose ``repr`` contains a memory address."""
+    if hasattr(indices, "tolist"):
+        indices = indices.tolist()
+    if not isinstance(indices, (list, tuple)):
+        indices = [indices]
+    stable_indices = [index for index in indices if type(index) is int or " at 0x" not in repr(index)]
+    return zlib.crc32(repr(stable_indices).encode())
+
+
 def pass_of(iterator: object) -> Pass | None:
-    is_iterator = issubclass(type(iterator), LoaderIterator)
-    return vars(iterator).get(_PASS) if is_iterator else None
+    if not issubclass(type(iterator), LoaderIterator):
+        return None
+    return vars(iterator).get(_PASS)
 
 
 def is_stream(iterator: LoaderIterator) -> bool:
@@ -212,31 +239,48 @@ def length_of(loader: DataLoader) -> int:
 
 def sampled(loader: DataLoader) -> dict[str, object]:
     """Return what decides the order of a pass, beside the random generators of the process."""
-    found = {name: getattr(loader, name) for name in ("batch_sampler", "sampler", "generator")}
-    is_read_here = isinstance(loader.dataset, torch.utils.data.IterableDataset) and not loader.num_workers
-    return found | ({"dataset": loader.dataset} if is_read_here else {})
+    roots = {name: getattr(loader, name) for name in ("batch_sampler", "sampler", "generator")}
+    if isinstance(loader.dataset, torch.utils.data.IterableDataset) and not loader.num_workers:
+        roots["dataset"] = loader.dataset
+    return roots
 
 
 def _view(iterator: LoaderIterator) -> GraphNode:
-    mine = pass_of(iterator)
+    loader_pass = pass_of(iterator)
     label = label_of(type(iterator))
-    if mine is None and hasattr(fetcher := vars(iterator).get("_dataset_fetcher"), "dataset_iter"):
-        return GraphNode(Kind.OBJECT, label, ["_dataset_fetcher"], [fetcher])
-    if mine is None or (loader := mine.loader()) is None:
+    if loader_pass is None:
+        fetcher = vars(iterator).get("_dataset_fetcher")
+        if hasattr(fetcher, "dataset_iter"):
+            return GraphNode(Kind.OBJECT, label, ["_dataset_fetcher"], [fetcher])
         return GraphNode(Kind.HIDDEN, label)
+    loader = loader_pass.loader()
+    if loader is None:
+        return GraphNode(Kind.HIDDEN, label)
+
     parts = {"loader": loader}
-    mine.origin = mine.origin or (streams.origin_of(loader.dataset) if mine.delivered and not mine.is_over else None)
-    if mine.origin is not None:
-        parts["origin"] = mine.origin
-    elif is_stream(iterator) and not mine.workers and mine.move.load is None:
-        parts |= {"stream": iterator._dataset_fetcher.dataset_iter, "ended": iterator._dataset_fetcher.ended}
-    if mine.move.load is not None:
-        parts["state"] = mine.move.state
-    elif is_stateful(loader):
-        parts["state"] = iterator.state_dict()
-    elif "stream" in parts:
+    if loader_pass.origin is None and loader_pass.delivered and not loader_pass.is_over:
+        loader_pass.origin = streams.origin_of(loader.dataset)
+    if loader_pass.origin is not None:
+        parts["origin"] = loader_pass.origin
+
+    kind = loader_pass.kind
+    is_local_stream = loader_pass.origin is None and is_stream(iterator) and not loader_pass.workers
+    if loader_pass.move.load is not None:
+        parts["state"] = loader_pass.move.state
+    elif kind is not None:
+        if is_local_stream and kind.prefers_object_graph:
+            parts |= _stream_parts(iterator)
+        parts["state"] = kind.get_state(loader, iterator)
+    elif is_local_stream:
+        if registry.find_stream_kind(iterator._dataset_fetcher.dataset) is None:
+            parts |= _stream_parts(iterator)
         parts["state"] = streams.state_of(iterator._dataset_fetcher)
-    return GraphNode(Kind.PASS, label, list(parts), list(parts.values()), data=list(mine.place(iterator)))
+    return GraphNode(Kind.PASS, label, list(parts), list(parts.values()), data=list(loader_pass.place(iterator)))
+
+
+def _stream_parts(iterator: LoaderIterator) -> dict[str, object]:
+    fetcher = iterator._dataset_fetcher
+    return {"stream": fetcher.dataset_iter, "ended": fetcher.ended}
 
 
 class Passes:
@@ -249,10 +293,12 @@ class Passes:
         self._engine = engine
         self._numbers = itertools.count()
         self._iterators: weakref.WeakValueDictionary[int, LoaderIterator] = weakref.WeakValueDictionary()
+
         views.SPECIAL[LoaderIterator] = _view
         views.show_only(_IterableDatasetFetcher, ("dataset_iter", "ended"))
-        for name, make in {"__init__": self._init, "_next_index": self._next_index, "__next__": self._next}.items():
-            patches.wrap(table.LOADERS, LoaderIterator, name, make)
+        patches.wrap(table.LOADERS, LoaderIterator, "__init__", self._init)
+        patches.wrap(table.LOADERS, LoaderIterator, "_next_index", self._next_index)
+        patches.wrap(table.LOADERS, LoaderIterator, "__next__", self._next)
 
     def __iter__(self) -> Iterator[LoaderIterator]:
         return iter(list(self._iterators.values()))
@@ -263,8 +309,8 @@ class Passes:
 
     def drop_batches(self) -> None:
         """Drop the batches that were kept during the resume."""
-        for each in filter(None, map(pass_of, self)):
-            each.batches.clear()
+        for loader_pass in filter(None, map(pass_of, self)):
+            loader_pass.batches.clear()
 
     def note_error(self) -> None:
         """Note that a stream could not load its state."""
@@ -281,20 +327,25 @@ class Passes:
     def _begin(self, iterator: LoaderIterator, loader: DataLoader, made: bytes) -> Pass:
         if pass_of(iterator) is None:
             self._iterators[next(self._numbers)] = iterator
-        mine = Pass(loader, made)
-        vars(iterator)[_PASS] = mine
-        mine.batches, held = deque(maxlen=self._held), sampled(loader)
+        loader_pass = Pass(loader, made)
+        vars(iterator)[_PASS] = loader_pass
+        loader_pass.batches = deque(maxlen=self._held)
+
+        roots = sampled(loader)
+        excluded = () if "dataset" in roots else [loader.dataset]
         try:
-            mine.sampler = freeze(held, left_out=() if "dataset" in held else [loader.dataset])[0]
+            loader_pass.sampler, _ = freeze(roots, left_out=excluded)
         except Exception as error:  # the hash of the indices shows whether that matters
             pass_on(error)
+
         if self._engine.phase == "seek" and self._engine.lost_times:  # a checkpoint of a lost step may be incomplete
-            mine.move.began_s = self._engine.lost_times[-1][0]
+            last_lost_interval = self._engine.lost_times[-1]
+            loader_pass.move.began_s = last_lost_interval[0]
         if self._next_move is not None:
-            mine.move, mine.first_batch = self._next_move
-            mine.notes = dict(mine.move.goals)
+            loader_pass.move, loader_pass.first_batch = self._next_move
+            loader_pass.notes = dict(loader_pass.move.goals)
             self._next_move = None
-        return mine
+        return loader_pass
 
     def _init(self, original: Callable[..., object]) -> Callable[..., object]:
         def call(iterator: LoaderIterator, loader: DataLoader, *args: object, **kwargs: object) -> None:
@@ -303,10 +354,10 @@ class Passes:
                 self._begin(iterator, loader, rng.pack(rng.get_rng()))
                 if loader.persistent_workers and not patches.is_installed(table.KEPT_WORKERS):
                     patches.wrap(table.KEPT_WORKERS, LoaderIterator, "_reset", self._reset)
-            earlier = vars(iterator).get("_dataset")
+            previous_dataset = vars(iterator).get("_dataset")
             original(iterator, loader, *args, **kwargs)
-            if earlier is not None and earlier is vars(loader).get("dataset"):
-                iterator._dataset = earlier  # outside of its ``__iter__``, a subclass may show another one
+            if previous_dataset is not None and previous_dataset is vars(loader).get("dataset"):
+                iterator._dataset = previous_dataset  # outside of its ``__iter__``, a subclass may show another one
 
         return call
 
@@ -314,32 +365,34 @@ class Passes:
         def call(
             iterator: LoaderIterator, loader: DataLoader, first_iter: bool = False, *args: object, **kwargs: object
         ) -> None:
-            before = pass_of(iterator)
-            if before is not None and not first_iter:  # workers that persist carry their state into the next pass
-                mine = self._begin(iterator, loader, before.made)
-                mine.first = rng.pack(rng.get_rng())
-                if is_stateful(loader):  # each batch has a note. Such a loader saves its seed, so it must stay
-                    mine.notes = {worker: WorkerNote(0, note.data) for worker, note in before.notes.items()}
-                    unloaded = (at for at, goal in before.move.goals.items() if goal is before.notes[at])
-                    mine.move.goals = {at: mine.notes[at] for at in unloaded}
+            old_pass = pass_of(iterator)
+            if old_pass is not None and not first_iter:  # workers that persist carry their state into the next pass
+                new_pass = self._begin(iterator, loader, old_pass.made)
+                new_pass.first = rng.pack(rng.get_rng())
+                if new_pass.kind is not None:  # each batch has a note. Such a loader saves its seed, so it must stay
+                    new_pass.notes = {worker: WorkerNote(0, note.data) for worker, note in old_pass.notes.items()}
+                    unloaded = (
+                        worker for worker, goal in old_pass.move.goals.items() if goal is old_pass.notes[worker]
+                    )
+                    new_pass.move.goals = {worker: new_pass.notes[worker] for worker in unloaded}
                 elif not isinstance(loader.dataset, torch.utils.data.IterDataPipe):
-                    iterator._shared_seed = Restart(mine.notes, before.move.goals)
+                    iterator._shared_seed = Restart(new_pass.notes, old_pass.move.goals)
             original(iterator, loader, first_iter, *args, **kwargs)
 
         return call
 
     def _next_index(self, original: Callable[..., object]) -> Callable[..., object]:
         def call(iterator: LoaderIterator) -> object:
-            mine = vars(iterator).get(_PASS)
-            if mine is None:
+            loader_pass = vars(iterator).get(_PASS)
+            if loader_pass is None:
                 return original(iterator)
-            if not mine.first or mine.move.before_first is not None:
-                mine.begin_order()
-            indices = mine.draws.draw(lambda: original(iterator), mine.move.draws)
-            mine.indices = indices
-            mine.asked += 1
-            if mine.workers:
-                return mine.task(iterator, indices)
+            if not loader_pass.first or loader_pass.move.before_first is not None:
+                loader_pass.begin_order()
+            indices = loader_pass.draws.draw(lambda: original(iterator), loader_pass.move.draws)
+            loader_pass.indices = indices
+            loader_pass.asked += 1
+            if loader_pass.workers:
+                return loader_pass.task(iterator, indices)
             return indices
 
         return call
@@ -348,33 +401,40 @@ class Passes:
         engine = self._engine
 
         def call(iterator: LoaderIterator) -> object:
-            mine = vars(iterator).get(_PASS)
-            if mine is None:
+            loader_pass = vars(iterator).get(_PASS)
+            if loader_pass is None:
                 return original(iterator)
-            mine.is_in_thread = not training_thread.is_current()
+            loader_pass.is_in_thread = not training_thread.is_current()
             try:
                 with engine.ours:
-                    if mine.move.load is None:
+                    if loader_pass.move.load is None:
                         batch = original(iterator)
                     else:
-                        load, mine.move.load = mine.move.load, None
+                        load = loader_pass.move.load
+                        loader_pass.move.load = None
                         batch = streams.first_fetch(iterator._dataset, load, functools.partial(original, iterator))
             except StopIteration:
-                mine = vars(iterator)[_PASS]
-                mine.is_over, mine.origin = True, mine.origin or streams.origin_of(iterator._dataset)
+                loader_pass = vars(iterator)[_PASS]
+                if loader_pass.origin is None:
+                    loader_pass.origin = streams.origin_of(iterator._dataset)
+                loader_pass.is_over = True
                 raise
             except Exception:  # the program may go on with the next batch
                 vars(iterator)[_PASS].delivered += 1
-                if mine.delivered <= mine.move.set_until:
+                if loader_pass.delivered <= loader_pass.move.set_until:
                     self._on_error()
                 raise
-            mine = vars(iterator)[_PASS]  # a load may have begun it anew
-            mine.delivered += 1
-            batch = mine.take(batch) if type(batch) is WorkerAnswer else batch
-            if mine.delivered == 1 and is_stream(iterator) and type(number := hash_of_batch(((batch,), {}))) is int:
-                mine.first_batch = number % 2**32 or mine.first_batch
+
+            loader_pass = vars(iterator)[_PASS]  # a load may have begun it anew
+            loader_pass.delivered += 1
+            if type(batch) is WorkerAnswer:
+                batch = loader_pass.take(batch)
+            if loader_pass.delivered == 1 and is_stream(iterator):
+                batch_hash = hash_of_batch(((batch,), {}))
+                if type(batch_hash) is int:
+                    loader_pass.first_batch = batch_hash % 2**32 or loader_pass.first_batch
             if engine.phase != "live" and engine.resume_step:
-                mine.batches.append(batch)
+                loader_pass.batches.append(batch)
             return batch
 
         return call

@@ -34,12 +34,13 @@ class SamplerDraws:
             rng.set_rng(rng.unpack(recorded[position]))
         elif not self.states and position != _PROBED_POSITION:
             return take()
-        before = rng.pack(rng.get_rng())
+
+        rng_before = rng.pack(rng.get_rng())
         indices = take()
-        if self.states or before != rng.pack(rng.get_rng()):
-            self.states[position] = before
+        if self.states or rng_before != rng.pack(rng.get_rng()):
+            self.states[position] = rng_before
             self.states.pop(position - MAX_STATES, None)
         return indices
 
     def states_from(self, position: int) -> dict[int, bytes]:
-        return {at: state for at, state in self.states.copy().items() if at >= position}
+        return {index: state for index, state in self.states.copy().items() if index >= position}

@@ -21,7 +21,7 @@ from lmres.adapters.proof.step_hashes import Number, awaited, sketch_of
 from lmres.adapters.spi.engine import Position
 from lmres.adapters.variables import frames, opaque, views
 from lmres.adapters.variables.bytecode import flow_of
-from lmres.adapters.variables.counted import Counted
+from lmres.adapters.variables.counted import UNKNOWN_START, Counted
 from lmres.adapters.variables.nodes import BESIDE, Graph, Kind, is_node
 from lmres.adapters.variables.walk import Walk
 from lmres.system.log_output import say
@@ -62,93 +62,124 @@ class Sources:
 
     def note_new_epoch(self) -> None:
         """Look for sources again, if there are any. The last epoch's may still be alive beside their successors."""
-        self.are_stale |= bool(self._counted)
+        if self._counted:
+            self.are_stale = True
 
     def at_forward(self) -> None:
-        for each in self._counted.values() if self._counted else ():
-            each.at_forward = each.taken
+        if not self._counted:
+            return
+        for counted in self._counted.values():
+            counted.at_forward = counted.taken
 
     def watch(self, found: Walk, batch: Callable[[], Number]) -> None:
         """Count the sources of this walk from now on. ``batch``: returns the hash of the batch of this forward."""
         self.are_stale = False
-        new = {}
+        added = {}
         for index, holder, place in _held(found.graph):
             source = found.objects[index]
-            known = self._counted.get(id(source))
-            counted = known or Counted(source, self._engine.steps, self._ended)
-            if _put(found, index, holder, place, counted) and known is None:
-                new[index] = self._counted[id(source)] = counted
-        for index, counted in new.items():
+            existing = self._counted.get(id(source))
+            counted = existing or Counted(source, self._engine.steps, self._ended)
+            if _put(found, index, holder, place, counted) and existing is None:
+                added[index] = counted
+                self._counted[id(source)] = counted
+
+        for index, counted in added.items():
             counted.first_batch = awaited(batch())
             counted.first_sketch = sketch_of(batch())
-            inner = (at for at, _ in opaque.inside(found.graph, [index]) if at != index and at in new)
-            counted.feeds = [new[at] for at in inner if not opaque.is_queue(found.graph[at])]
+            upstream = (other for other, _ in opaque.inside(found.graph, [index]) if other != index and other in added)
+            counted.feeds = [added[other] for other in upstream if not opaque.is_queue(found.graph[other])]
 
     def _ended(self, since: int) -> None:
-        self.are_stale |= self._engine.steps > since + 1  # else each round makes its own
+        if self._engine.steps > since + 1:  # else each round makes its own
+            self.are_stale = True
 
     def taken(self, found: Walk) -> list[SourceCount]:
         """Return the counts for the snapshot of this walk. A queue counts only if each step has taken from it."""
-        if self._counted:
-            places = {id(each): at for at, each in enumerate(found.objects)}
-        else:
-            places = {}
-        held = [(places[key], each) for key, each in self._counted.items() if key in places and each.since >= 0]
-        held.sort(key=lambda pair: -len(list(opaque.inside(found.graph, [pair[0]]))))  # one may take from another
-        return [
-            SourceCount(at, each.since, each.taken, each.at_forward, each.first_batch, each.first_sketch)
-            for at, each in held
-            if each.taken >= (max(1, self._engine.steps - each.since - 1) if opaque.is_queue(found.graph[at]) else 0)
-        ]
+        if not self._counted:
+            return []
+
+        index_by_id = {id(value): index for index, value in enumerate(found.objects)}
+        counts = []
+        for source_id, counted in self._counted.items():
+            index = index_by_id.get(source_id)
+            if index is None or counted.since == UNKNOWN_START:
+                continue
+            min_items = 0
+            if opaque.is_queue(found.graph[index]):
+                min_items = max(1, self._engine.steps - counted.since - 1)
+            if counted.taken >= min_items:
+                count = SourceCount(
+                    index, counted.since, counted.taken, counted.at_forward, counted.first_batch, counted.first_sketch
+                )
+                counts.append(count)
+
+        def upstream_nodes(count: SourceCount) -> int:
+            return len(list(opaque.inside(found.graph, [count.node])))
+
+        return sorted(counts, key=upstream_nodes, reverse=True)  # one may take from another
 
     def lacking(self, source: object, then: SourceCount, step: int, own_step: int) -> tuple[int, bool]:
         """Return how many items lie between this source and its place at ``step``, and whether that is a guess.
 
         The set-up may have moved it to the program's own checkpoint of ``own_step``. Then it has begun with another
         batch, and the items until that step are estimated from those of a step."""
-        mine = self._counted.get(id(source))
-        rate = then.at_forward / max(1, step - 1 - then.since)
-        began_alike = mine is not None and then.began_like(mine)
-        is_moved = own_step > then.since and not began_alike
-        before_forward = max(0, round(rate) - (then.taken - then.at_forward))
-        made = mine.taken if mine is not None else -before_forward
-        count = then.taken - made - (round(rate * (own_step - then.since)) if is_moved else 0)
-        return count, (is_moved or mine is None) and rate != round(rate)
+        counted = self._counted.get(id(source))
+        items_per_step = then.at_forward / max(1, step - 1 - then.since)
+        has_same_start = counted is not None and then.began_like(counted)
+        is_moved = own_step > then.since and not has_same_start
+
+        if counted is None:
+            items_before_forward = max(0, round(items_per_step) - (then.taken - then.at_forward))
+            count = then.taken + items_before_forward
+        else:
+            count = then.taken - counted.taken
+        if is_moved:
+            count -= round(items_per_step * (own_step - then.since))
+        is_estimate = (is_moved or counted is None) and items_per_step != round(items_per_step)
+        return count, is_estimate
 
     def is_counted(self, source: object) -> bool:
         return id(source) in self._counted
 
     def begins_otherwise(self, source: object, then: SourceCount) -> bool:
         """Return whether this source has given another first batch than the captured one, as if a clock shuffled it."""
-        mine = self._counted.get(id(source))
-        if mine is None or mine.since != then.since or not (mine.first_batch and then.first_batch):
+        counted = self._counted.get(id(source))
+        if counted is None or counted.since != then.since or not (counted.first_batch and then.first_batch):
             return False
-        return not then.began_like(mine)
+        return not then.began_like(counted)
 
     def take(self, source: Any, count: int, name: str, alive: Callable[[], None]) -> tuple[str, str]:
         """Take so many items. Return why the source is not at its place, and a doubt; each may be empty."""
         if hasattr(source, "__next__"):
-            take: Callable[[], object] = functools.partial(next, self._counted.get(id(source)) or source)
+            next_item: Callable[[], object] = functools.partial(next, self._counted.get(id(source)) or source)
+            max_kept = 0
         else:
-            take = functools.partial(_get, source, alive)
-        last: deque[object] = deque(maxlen=0 if hasattr(source, "__next__") else MAX_ANSWERS)
-        before = rng.pack(rng.get_rng())
-        told_s = time.monotonic()
+            next_item = functools.partial(_get, source, alive)
+            max_kept = MAX_ANSWERS
+
+        recent_items: deque[object] = deque(maxlen=max_kept)
+        rng_before = rng.pack(rng.get_rng())
+        last_log_s = time.monotonic()
         for number in range(count):
             try:
-                last.append(take())
+                recent_items.append(next_item())
             except queue.Empty:  # it has only answers to the program's own items
-                for item in last:
+                for item in recent_items:
                     source.put(item)
-                return "", f"{name} has given only {number} of {count} items again"
+                return "", f"{name} was empty after {number} of the {count} items needed to restore its position"
             except StopIteration:
-                return f"{name} has given only {number} of {count} items again", ""
+                return f"{name} ended after {number} of the {count} items needed to restore its position", ""
             alive()
-            if time.monotonic() - told_s >= PROGRESS_EVERY_S:
-                told_s = time.monotonic()
-                say(f"lmres: {name} cannot be set to its place, so it is read up to it: item {number} of {count}")
-        if before != rng.pack(rng.get_rng()):
-            return "", f"{name} was read again, and draws from the process's random generators: give it one of its own"
+            if time.monotonic() - last_log_s >= PROGRESS_EVERY_S:
+                last_log_s = time.monotonic()
+                say(f"lmres: {name} is not seekable; rereading it to restore its position: item {number} of {count}")
+
+        if rng_before != rng.pack(rng.get_rng()):
+            warning = (
+                f"{name} was read again and uses the global random generators, so its data may differ;"
+                " give it its own generator"
+            )
+            return "", warning
         return "", ""
 
     def go_on(
@@ -156,20 +187,30 @@ class Sources:
     ) -> None:
         """Continue the counts of a restored snapshot. ``placed``: its nodes that are at their places."""
         self.watch(found, lambda: 0)
-        known = {
-            id(found.objects[twins[each.node]]): each for each in taken if each.node in placed and each.node in twins
-        }
-        if self._counted:
-            places = {id(each): at for at, each in enumerate(found.objects)}
-        else:
-            places = {}
-        for key, counted in self._counted.items():
-            if key in places and found.graph[places[key]].kind is Kind.ITERATOR:  # the restore has made it anew
-                inner = (found.objects[at] for at, _ in opaque.inside(found.graph, [places[key]]) if at != places[key])
-                iterators = (each for each in inner if hasattr(type(each), "__next__"))
-                counted.feeds = [self._counted[id(each)] for each in iterators if id(each) in self._counted]
-            then = known.get(key, SourceCount(node=0, since=-1, taken=0, at_forward=0, first_batch=0))
-            _, counted.since, counted.taken, counted.at_forward, counted.first_batch, counted.first_sketch = then
+        if not self._counted:
+            return
+
+        saved_counts = {}
+        for count in taken:
+            if count.node in placed and count.node in twins:
+                source = found.objects[twins[count.node]]
+                saved_counts[id(source)] = count
+
+        index_by_id = {id(value): index for index, value in enumerate(found.objects)}
+        unknown = SourceCount(node=0, since=UNKNOWN_START, taken=0, at_forward=0, first_batch=0)
+        for source_id, counted in self._counted.items():
+            index = index_by_id.get(source_id)
+            if index is not None and found.graph[index].kind is Kind.ITERATOR:  # the restore has made it anew
+                upstream = (found.objects[inner] for inner, _ in opaque.inside(found.graph, [index]) if inner != index)
+                iterator_ids = (id(value) for value in upstream if hasattr(type(value), "__next__"))
+                counted.feeds = [self._counted[key] for key in iterator_ids if key in self._counted]
+
+            saved = saved_counts.get(source_id, unknown)
+            counted.since = saved.since
+            counted.taken = saved.taken
+            counted.at_forward = saved.at_forward
+            counted.first_batch = saved.first_batch
+            counted.first_sketch = saved.first_sketch
 
 
 def _get(source: queue.Queue[object], alive: Callable[[], None]) -> object:
@@ -182,18 +223,21 @@ def _get(source: queue.Queue[object], alive: Callable[[], None]) -> object:
 
 def _held(graph: Graph) -> Iterator[tuple[int, int, Any]]:
     """Yield each source with each of its holders, and its place there."""
-    waiting = [part[0] for name, part in graph[0].parts().items() if name[0] != BESIDE and is_node(part)]
-    seen = set(waiting)
-    for holder in waiting:  # the list grows
-        for place, part in graph[holder].parts().items() if not graph[holder].is_plain else ():
-            node = graph[part[0]] if is_node(part) else None
-            if node is None or part[0] in seen:
+    pending = [part[0] for name, part in graph[0].parts().items() if name[0] != BESIDE and is_node(part)]
+    seen = set(pending)
+    for holder in pending:  # the list grows
+        if graph[holder].is_plain:
+            continue
+        for key, part in graph[holder].parts().items():
+            if not is_node(part) or part[0] in seen:
                 continue
+            index = part[0]
+            node = graph[index]
             if node.kind in _HOLDERS:
-                seen.add(part[0])
-                waiting.append(part[0])
+                seen.add(index)
+                pending.append(index)
             elif opaque.is_queue(node) or (node.kind is not Kind.PASS and opaque.may_hide(graph, part)):
-                yield part[0], holder, place
+                yield index, holder, key
 
 
 def _put(found: Walk, index: int, holder: int, place: Any, counted: Counted) -> bool:
@@ -208,9 +252,10 @@ def _put(found: Walk, index: int, holder: int, place: Any, counted: Counted) -> 
             return True
     if not hasattr(type(source), "__next__") or kind is Kind.TUPLE:
         return False
+
     if kind is Kind.SCOPE and type(place) is int:
-        flow = flow_of(owner.frame.f_code)
         frame = owner.frame
+        flow = flow_of(frame.f_code)
         slots = flow.iterators(frame.f_lasti)
         if place == len(slots) - 1 and flow.instructions[flow.index(frame.f_lasti)].opname in ("FOR_ITER", "SEND"):
             return False  # the running instruction has taken it
@@ -220,7 +265,8 @@ def _put(found: Walk, index: int, holder: int, place: Any, counted: Counted) -> 
     elif type(place) is str:
         views.set_attribute(owner, place, counted)
     elif type(owner) is list or (type(owner) is dict and type(place) is tuple):
-        owner[place[0] if type(place) is tuple else place] = counted
+        key = place[0] if type(place) is tuple else place
+        owner[key] = counted
     else:
         return False
     return True

@@ -34,6 +34,7 @@ from torch.utils.data._utils.pin_memory import pin_memory
 from lmres.adapters.capture import rng
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.program.loaders import streams
+from lmres.adapters.program.loaders.kinds import registry
 from lmres.adapters.program.outputs import clearing
 from lmres.adapters.runtime.signals import HOLD_S, inherited
 from lmres.adapters.variables import nodes
@@ -59,6 +60,13 @@ class WorkerNote(NamedTuple):
 
     count: int  # type: ignore[assignment]
     data: bytes
+
+
+def skippable_batches(notes: Mapping[int, WorkerNote], num_workers: int) -> int:
+    """Return how many batches at the start of a pass are covered by the saved states of all workers."""
+    if any(worker not in notes for worker in range(num_workers)):
+        return 0
+    return min(notes[worker].count for worker in range(num_workers)) * num_workers
 
 
 @dataclass(slots=True)
@@ -132,7 +140,8 @@ def _restarted(key: int, goals: Mapping[int, WorkerNote]) -> _Restarted:
 
 def _take_note(key: int, worker: int, note: WorkerNote | None) -> None:
     """Runs in the program's process."""
-    if note is not None and (restart := _restarts.get(key)) is not None:
+    restart = _restarts.get(key)
+    if note is not None and restart is not None:
         restart.notes[worker] = note
 
 
@@ -156,18 +165,23 @@ class _Reader:
         if fetcher is not self._fetcher:
             self._fetcher = fetcher
             self._count = task.count
-            self._goal = (task.notes or {}).get(answer.worker, self._goal)
-        goal = self._goal
+            if task.notes:
+                self._goal = task.notes.get(answer.worker, self._goal)
+
+        pending = self._goal
         self._count += 1
-        if goal is not None and self._count <= goal.count:
+        if pending is not None and self._count <= pending.count:
             return answer
+
         self._goal = None
         state = None
-        try:
-            state = _load(fetcher, goal) if goal is not None else None
-        except Exception as error:
-            answer.problem = f"{describe(error):.200}"
-        if goal is None and task.began_s:
+        if pending is not None:
+            try:
+                state = _load(fetcher, pending)
+            except Exception as error:
+                answer.problem = f"{describe(error):.200}"
+
+        if pending is None and task.began_s:
             answer.batch = _fetch_as_at(task.began_s, fetch)
         elif state is None:
             answer.batch = fetch()
@@ -179,10 +193,13 @@ class _Reader:
 
     def restart(self, goal: WorkerNote | None) -> WorkerNote | None:
         """Return the note for the beginning of a pass. That is the goal of the last one if no fetch has loaded it."""
-        goal = self._goal or (goal if self._fetcher is None else None)
-        if goal is not None:
-            self._goal = WorkerNote(0, goal.data)
+        pending = self._goal
+        if pending is None and self._fetcher is None:
+            pending = goal
+        if pending is not None:
+            self._goal = WorkerNote(0, pending.data)
             return self._goal
+
         self._count = 0
         if self._fetcher is None:
             return None
@@ -190,26 +207,38 @@ class _Reader:
 
     def _note(self, fetcher: Fetcher, *, is_bare: bool = False) -> WorkerNote | None:
         """Return None if the worker's state is not known. Its batches are read again then."""
-        began_s = time.thread_time()
+        start_s = time.thread_time()
         data = None
         with contextlib.suppress(Exception):
-            if is_bare:
-                held = {}
-            else:
-                held = _held(fetcher) | (_stream(fetcher) if self._count else {})
-            frozen, graph = freeze(held, self._baseline)
-            if "stream" in held and hides(graph, graph[0].values[-1]):
-                state = streams.state_of(fetcher)
-                if state:
-                    frozen = freeze(_held(fetcher) | {"<state": state}, self._baseline)[0]
-                else:
-                    frozen = b""
+            frozen = self._serialize(fetcher, is_bare=is_bare)
             if 0 < len(frozen) <= MAX_NOTE_BYTES:
                 data = nodes.encode((rng.pack(rng.get_rng()), frozen, getattr(fetcher, "ended", False)))
-        self._next_note_s = time.monotonic() + (time.thread_time() - began_s) / NOTES_SHARE
+
+        cost_s = time.thread_time() - start_s
+        self._next_note_s = time.monotonic() + cost_s / NOTES_SHARE
         if data is None:
             return None
         return WorkerNote(self._count, data)
+
+    def _serialize(self, fetcher: Fetcher, *, is_bare: bool) -> bytes:
+        """Serialize the dataset and the position of its stream. The result is empty if that position is unknown."""
+        roots = {}
+        if not is_bare:
+            roots = _held(fetcher)
+            if self._count:
+                roots |= _stream(fetcher)
+
+        has_stream = "stream" in roots
+        if not has_stream or registry.find_stream_kind(fetcher.dataset) is None:
+            frozen, graph = freeze(roots, self._baseline)
+            if not has_stream or not hides(graph, graph[0].parts()["stream"]):
+                return frozen
+
+        state = streams.state_of(fetcher)
+        if state is None:
+            return b""
+        frozen, _ = freeze(_held(fetcher) | {"<state": state}, self._baseline)
+        return frozen
 
 
 def _fetch_as_at(began_s: float, fetch: Callable[[], object]) -> object:
@@ -238,18 +267,21 @@ def _stream(fetcher: Fetcher) -> dict[str, object]:
 
 def _load(fetcher: Fetcher, note: WorkerNote) -> Any:
     """Load a note. Return the stream's own state, if that is still to be loaded."""
-    generators, frozen, ended = nodes.decode(note.data, tuple[bytes, bytes, bool])
+    rng_state, frozen, ended = nodes.decode(note.data, tuple[bytes, bytes, bool])
     stream = _stream(fetcher) if note.count else {}  # else the note is from the end of the pass before
-    found = thaw(frozen, _held(fetcher) | stream)
-    if found.get("stream") is MISSING:
-        raise ValueError("its stream could not be set to its place")
-    if stream and "stream" in found:
-        fetcher.dataset_iter = found["stream"]
+    restored = thaw(frozen, _held(fetcher) | stream)
+    if restored.get("stream") is MISSING:
+        raise ValueError("the position of its iterable dataset could not be restored")
+    if stream and "stream" in restored:
+        fetcher.dataset_iter = restored["stream"]
         fetcher.ended = ended
-    rng.set_rng(rng.unpack(generators))
-    if not note.count and "dataset" in found and _stream(fetcher):  # it was made from the data set as that was set up
+    rng.set_rng(rng.unpack(rng_state))
+
+    if note.count:
+        return restored.get("<state")
+    if "dataset" in restored and _stream(fetcher):  # it was made from the data set as that was set up
         fetcher.dataset_iter = iter(fetcher.dataset)
-    return found.get("<state") if note.count else None
+    return None
 
 
 def _received(*fields: Any) -> Task:
@@ -263,7 +295,7 @@ def _patch_worker() -> _Reader:
     reader = _Reader()
     _outlive_signals()
 
-    def answering(original: Callable[..., object]) -> Callable[..., object]:
+    def wrap_fetch(original: Callable[..., object]) -> Callable[..., object]:
         def fetch_batch(fetcher: Fetcher, indices: object) -> object:
             if type(indices) is not Task:
                 return original(fetcher, indices)
@@ -271,37 +303,38 @@ def _patch_worker() -> _Reader:
 
         return fetch_batch
 
-    for kind in (_MapDatasetFetcher, _IterableDatasetFetcher):
-        patches.wrap(table.FETCHERS, kind, "fetch", answering)
+    for fetcher_class in (_MapDatasetFetcher, _IterableDatasetFetcher):
+        patches.wrap(table.FETCHERS, fetcher_class, "fetch", wrap_fetch)
     return reader
 
 
 def _outlive_signals() -> None:
     """Call it in a loader worker, before that has other threads. What it has set for itself stays in force."""
-    if (parent := multiprocessing.parent_process()) is None:
+    parent = multiprocessing.parent_process()
+    if parent is None:
         return
-    actions = {number: signal.getsignal(number) for number in (*END_SIGNALS, *USER_SIGNALS)}
-    blocked = {number for number, action in actions.items() if action in (*_DEFAULTS, inherited.get(number))}
-    fatal = {number for number in END_SIGNALS if actions[number] in _DEFAULTS}
+    handlers = {signum: signal.getsignal(signum) for signum in (*END_SIGNALS, *USER_SIGNALS)}
+    blocked = {signum for signum, action in handlers.items() if action in (*_DEFAULTS, inherited.get(signum))}
+    fatal = {signum for signum in END_SIGNALS if handlers[signum] in _DEFAULTS}
 
-    def at_event(event: str, arguments: object) -> None:
+    def on_audit_event(event: str, arguments: object) -> None:
         if event in _STARTS:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, blocked)
 
     def wait(first_parent: int) -> None:
         """That is another process than the program if a fork server has made this one."""
-        found: signal.struct_siginfo | None = signal.sigwaitinfo(blocked)
-        end_s = math.inf
-        while os.getppid() == first_parent and not (
-            found and found.si_pid == parent.pid and found.si_signo in END_SIGNALS
-        ):
-            if found is not None and found.si_signo in fatal:
-                end_s = min(end_s, time.monotonic() + OUTLIVES_S)
-            if time.monotonic() > end_s:
+        received: signal.struct_siginfo | None = signal.sigwaitinfo(blocked)
+        deadline_s = math.inf
+        while os.getppid() == first_parent:
+            if received is not None and received.si_pid == parent.pid and received.si_signo in END_SIGNALS:
+                break
+            if received is not None and received.si_signo in fatal:
+                deadline_s = min(deadline_s, time.monotonic() + OUTLIVES_S)
+            if time.monotonic() > deadline_s:
                 os._exit(1)
-            found = signal.sigtimedwait(blocked, _POLL_S)
+            received = signal.sigtimedwait(blocked, _POLL_S)
         os._exit(0)
 
     signal.pthread_sigmask(signal.SIG_BLOCK, blocked)
-    sys.addaudithook(at_event)
+    sys.addaudithook(on_audit_event)
     threading.Thread(target=wait, args=(os.getppid(),), name="lmres-signals", daemon=True).start()
