@@ -30,12 +30,13 @@ SIGNAL_S = 0.1
 """How long a wrapper may take to end with the exit code that names the signal."""
 MAX_REQUEST_BYTES = 4096
 WHO_ATTACHES = (
-    "A process attaches when it imports torch, if its Python has lmres installed, is started without -I, -E and -S, and"
-    " is not in a container of its own. If it was taken for a helper, start it with LMRES_ATTACH=1"
+    "lmres attaches to a process when it imports torch, provided that its Python has lmres installed, is started"
+    " without -I, -E and -S, and runs in the same container as torchrun. If the training process was mistaken for a"
+    " helper process, start it with LMRES_ATTACH=1"
 )
 _POLL_S = 0.02
 _PEER = struct.Struct("3i")
-_MARK = "If it does not train, start it with LMRES_ATTACH=0"
+_MARK = "If that process does not train, start it with LMRES_ATTACH=0"
 
 
 class AttachedBelow(LinkMessage, frozen=True):
@@ -113,10 +114,12 @@ class Admission:
         attached = self._worker.attached
         if attached is None:
             return
+
         if isinstance(message, Crashed) and message.is_early:
             attached.exception = replace(message, is_early=False)
         elif isinstance(message, FirstStep | StateRestored | Crashed):
             attached.has_trained = True
+
         if isinstance(message, ModelBuilt) or attached.has_trained:
             self._settle()
 
@@ -137,10 +140,13 @@ class Admission:
             connection, _ = self._entrance.socket.accept()
         except (BlockingIOError, ConnectionError):
             return
-        pid, uid, _ = _PEER.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER.size))
+
+        credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER.size)
+        pid, uid, _ = _PEER.unpack(credentials)
         if uid != os.geteuid():
             connection.close()
             return
+
         connection.setblocking(False)
         self._waiting.add(connection)
         self._loop.add_reader(connection, self._answer, connection, pid)
@@ -158,7 +164,8 @@ class Admission:
                 self._read_reports()
                 self._check_end(may_wait=False)
                 descriptors = self._admit(pid, request)
-                socket.send_fds(connection, [b"+" if descriptors else b"-"], descriptors, socket.MSG_NOSIGNAL)
+                reply = b"+" if descriptors else b"-"
+                socket.send_fds(connection, [reply], descriptors, socket.MSG_NOSIGNAL)
         self._drop(connection)
 
     def _admit(self, pid: int, request: str) -> list[int]:
@@ -167,17 +174,12 @@ class Admission:
         process = read_process(pid)
         if process is None or worker.failure is not None:
             return []
+
         worker.note_early_failure(None)
         if refusal := self._refusal(request, pid):
-            reason = f"`{command_of(pid)}` is not attached: {refusal}"
-            attached = worker.attached
-            if self._is_itself or (attached is not None and attached.has_trained and not attached.has_ended):
-                log.debug("rank %s: %s", worker.place.rank, reason)
-            else:
-                self._report_off(reason)
-            if attached is not None and not attached.has_trained:
-                attached.is_in_doubt = True
+            self._reject(pid, refusal)
             return []
+
         self._command = command_of(pid)
         if pid == worker.pid:
             self._is_itself = True
@@ -186,11 +188,24 @@ class Admission:
                 worker.hand_to(None)
             self._settle()
             return list(worker.pipe.worker_fds)
+
         attached = AttachedProcess(process)
         worker.hand_to(attached)
         self._exit = ExitWatch(self._loop, pid, self._check_end)
         self._report(AttachedBelow(self._command))
         return [*worker.pipe.worker_fds, attached.note]
+
+    def _reject(self, pid: int, refusal: str) -> None:
+        """Report that a process may not attach. Only log it if another process is known to be the one that trains."""
+        reason = f"`{command_of(pid)}` is not attached: {refusal}"
+        attached = self._worker.attached
+        if self._is_itself or (attached is not None and attached.has_trained and not attached.has_ended):
+            log.debug("rank %s: %s", self._worker.place.rank, reason)
+        else:
+            self._report_off(reason)
+
+        if attached is not None and not attached.has_trained:
+            attached.is_in_doubt = True
 
     def _refusal(self, request: str, pid: int) -> str:
         attached = self._worker.attached
@@ -198,12 +213,14 @@ class Admission:
             return request[1:]
         if request != str(pid):
             return "it runs in another process namespace. Start torchrun in the same container"
-        if pid == self._worker.pid and not self._is_itself and (attached is None or not attached.has_trained):
+
+        descendant_has_trained = attached is not None and attached.has_trained
+        if pid == self._worker.pid and not self._is_itself and not descendant_has_trained:
             return ""
         if attached is not None and attached.has_ended:
-            return f"a worker has one training, and that was `{self._command}`"
+            return f"lmres protects only one training process per worker, and this worker already ran `{self._command}`"
         if attached is not None or self._is_itself or (self._is_replica and self._command):
-            return f"`{self._command}` has imported torch first. {_MARK}"
+            return f"`{self._command}` imported torch first, so lmres attached to it instead. {_MARK}"
         return ""
 
     # -- the end of the attached process ------------------------------------------------------------------------------
@@ -217,16 +234,22 @@ class Admission:
         attached = self._worker.attached
         if self._exit is None or attached is None or not attached.has_ended:
             return
+
         self._unfollow()
         self._read_reports()
-        code = attached.exit_code
-        counts = attached.has_trained or (code is None and self._is_replica and not attached.is_in_doubt)
-        if code is None and counts and may_wait:
+
+        exit_code = attached.exit_code
+        was_killed = exit_code is None
+        is_training_process = attached.has_trained or (was_killed and self._is_replica and not attached.is_in_doubt)
+        if was_killed and is_training_process and may_wait:
             self._loop.call_later(SIGNAL_S, self._fail)
-        elif code != 0 and counts:
+        elif exit_code != 0 and is_training_process:
             self._fail()
         elif not attached.has_trained:
-            self._worker.note_early_failure(attached if code != 0 and not attached.is_in_doubt else None)
+            if exit_code != 0 and not attached.is_in_doubt:
+                self._worker.note_early_failure(attached)
+            else:
+                self._worker.note_early_failure(None)
             self._worker.hand_to(None)
 
     def _fail(self) -> None:
@@ -241,16 +264,21 @@ class Admission:
         if self._is_closed or self._is_itself or self._is_reported or worker.reported.stepped:
             return
         self._loop.call_later(LOOK_S, self._look)
-        is_late = time.monotonic() - self._began_s >= PATIENCE_S
+
+        has_timed_out = time.monotonic() - self._began_s >= PATIENCE_S
         if worker.attached is None:
-            members = Family({worker.pid: worker.started_ticks}, set(), worker.started_ticks).members()
+            tree = Family(roots={worker.pid: worker.started_ticks}, markers=set(), since=worker.started_ticks)
+            members = tree.members()
             if cause := why_not_attachable(members, self._entrance):
                 self._report_off(cause)
-            elif is_late and members and not worker.reported.attached:
+            elif has_timed_out and members and not worker.reported.attached:
                 newest = max(members, key=lambda process: (process.started, process.pid))
-                running = f"now `{command_of(newest.pid)}` runs"
-                self._report_off(f"none has attached in {PATIENCE_S:.0f} s; {running}. {WHO_ATTACHES}")
-        if is_late or (worker.attached is None and worker.reported.attached):
+                self._report_off(
+                    f"no process attached within {PATIENCE_S:.0f} s; the worker is now running "
+                    f"`{command_of(newest.pid)}`. {WHO_ATTACHES}"
+                )
+
+        if has_timed_out or (worker.attached is None and worker.reported.attached):
             self._settle()
 
     def _report_off(self, cause: str) -> None:

@@ -33,15 +33,18 @@ MemoryByGpu = Mapping[int, GpuMemory]
 
 def held_bytes(idle: MemoryByGpu, now: MemoryByGpu, is_running: Callable[[int], bool]) -> dict[int, int]:
     """Return the memory that ended workers still hold, by GPU. ``idle``: a reading from before they started."""
-    held = {}
+    unreleased = {}
     for index in sorted(idle.keys() & now.keys()):
         before = idle[index]
         after = now[index]
-        of_others = sum(count for pid, count in after.by_pid.items() if pid in before.by_pid or is_running(pid))
-        rise = (after.used - of_others) - (before.used - sum(before.by_pid.values()))
-        if rise > SLACK_BYTES:
-            held[index] = rise
-    return held
+        used_by_others = sum(nbytes for pid, nbytes in after.by_pid.items() if pid in before.by_pid or is_running(pid))
+        unaccounted_before = before.used - sum(before.by_pid.values())
+        unaccounted_after = after.used - used_by_others
+
+        increase = unaccounted_after - unaccounted_before
+        if increase > SLACK_BYTES:
+            unreleased[index] = increase
+    return unreleased
 
 
 class DeviceMemory:
@@ -50,7 +53,8 @@ class DeviceMemory:
     def __init__(self, open_gpus: Callable[[], Gpus] = Gpus) -> None:
         self._open_gpus = open_gpus
         self._requests: queue.SimpleQueue[futures.Future[MemoryByGpu] | None] = queue.SimpleQueue()
-        self._idle = self._last = self._ask()
+        self._idle = self._ask()
+        self._last = self._idle
         threading.Thread(target=self._serve, name="lmres-gpu-memory", daemon=True).start()
 
     def close(self) -> None:
@@ -60,41 +64,55 @@ class DeviceMemory:
         """Wait for at most ``timeout_s`` and ``ANSWER_S``. Return the bytes that are still held, by GPU."""
         if not self._last.done() or not self._idle.result():  # NVML is stuck, or absent
             return {}
-        began_s = time.monotonic()
+
+        start_s = time.monotonic()
         is_logged = False
         while is_wanted():
             self._last = self._ask()
             if not futures.wait([self._last], ANSWER_S).done:
-                log.warning("NVML has not answered for %g s; it is not known whether GPU memory is free", ANSWER_S)
+                log.warning(
+                    "NVML did not respond within %g s; continuing without waiting for free GPU memory", ANSWER_S
+                )
                 break
-            held = held_bytes(self._idle.result(), self._last.result(), _is_running)
-            waited_s = time.monotonic() - began_s
-            if not held or waited_s >= timeout_s:
-                if held:
-                    log.warning("%s after %.0f s; new workers start, and may run out of memory", _words(held), waited_s)
-                self._idle = self._last if self._last.result() else self._idle
-                return held
+
+            unreleased = held_bytes(self._idle.result(), self._last.result(), _is_running)
+            waited_s = time.monotonic() - start_s
+            if not unreleased or waited_s >= timeout_s:
+                if unreleased:
+                    log.warning(
+                        "%s after %.0f s; starting the new workers anyway, which may run out of memory",
+                        _words(unreleased),
+                        waited_s,
+                    )
+                if self._last.result():
+                    self._idle = self._last
+                return unreleased
+
             if waited_s >= _QUIET_S and not is_logged:
-                log.info("%s; waiting for up to %.0f s until the driver has freed it", _words(held), timeout_s)
+                log.info("%s; waiting for up to %.0f s for the driver to free it", _words(unreleased), timeout_s)
                 is_logged = True
             time.sleep(_POLL_S)
         return {}
 
     def _ask(self) -> futures.Future[MemoryByGpu]:
-        answer: futures.Future[MemoryByGpu] = futures.Future()
-        self._requests.put(answer)
-        return answer
+        reading: futures.Future[MemoryByGpu] = futures.Future()
+        self._requests.put(reading)
+        return reading
 
     def _serve(self) -> None:
         gpus = None
-        while (answer := self._requests.get()) is not None:
+        while (reading := self._requests.get()) is not None:
             try:
-                gpus = gpus or self._open_gpus()
-                answer.set_result(gpus.memory())
+                if gpus is None:
+                    gpus = self._open_gpus()
+                reading.set_result(gpus.memory())
             except Exception as error:
                 level = logging.DEBUG if isinstance(error, CannotRead) else logging.WARNING
-                log.log(level, "new workers do not wait for the GPU memory of old ones: %r", error)
-                answer.set_result({})
+                log.log(
+                    level, "cannot read GPU memory usage, so new workers will not wait for it to be freed: %r", error
+                )
+                reading.set_result({})
+
         if gpus is not None:
             gpus.close()
 
@@ -105,4 +123,5 @@ def _is_running(pid: int) -> bool:
 
 
 def _words(held: Mapping[int, int]) -> str:
-    return "the ended workers still hold " + ", ".join(f"{size(n)} on GPU {index}" for index, n in held.items())
+    amounts = ", ".join(f"{size(nbytes)} on GPU {index}" for index, nbytes in held.items())
+    return f"the terminated workers still hold {amounts}"

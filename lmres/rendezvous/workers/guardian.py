@@ -45,29 +45,36 @@ class Guardian:
     def pid(self) -> int | None:
         """The pid of the guardian, or None while there is none."""
         running = self._running
-        return running[0].pid if running is not None else None
+        if running is None:
+            return None
+        process, _ = running
+        return process.pid
 
     def start(self) -> None:
         """Start the guardian. It begins to measure the agent's silence at the first pulse or worker."""
-        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        ours.setblocking(False)
+        agent_end, guardian_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        agent_end.setblocking(False)
         try:
-            with theirs, signals_blocked():
+            with guardian_end, signals_blocked():
                 process = subprocess.Popen(
-                    [sys.executable, "-I", "-S", str(_PROGRAM), str(theirs.fileno()), *self._arguments],
+                    [sys.executable, "-I", "-S", str(_PROGRAM), str(guardian_end.fileno()), *self._arguments],
                     env={name: value for name, value in os.environ.items() if name not in _NOT_INHERITED},
                     cwd="/",
                     stdin=subprocess.DEVNULL,
                     stdout=subprocess.DEVNULL,  # stderr is inherited, so that a traceback is not lost
-                    pass_fds=(theirs.fileno(),),
+                    pass_fds=(guardian_end.fileno(),),
                     start_new_session=True,
                 )
         except OSError as error:
-            ours.close()
-            log.warning("cannot start the guardian (%s): workers may outlive a killed agent", error)
+            agent_end.close()
+            log.warning(
+                "failed to start the guardian process (%s); workers may be left running if this agent is killed",
+                error,
+            )
             return
+
         set_score(process.pid, VITAL)
-        self._running = process, ours
+        self._running = process, agent_end
 
     def pulse(self) -> float | None:
         """Report that this agent is alive. Never blocks, even if the guardian does not read.
@@ -76,11 +83,14 @@ class Guardian:
         """
         with self._lock:
             silent_s = None
-            now = time.monotonic()
-            with contextlib.suppress(OSError):  # there is no message
-                while self._running is not None and (message := self._running[1].recv(64)):
-                    silent_s = max(float(message), now - self._pulsed_at)
-            self._pulsed_at = now
+            now_s = time.monotonic()
+            if self._running is not None:
+                _, channel = self._running
+                with contextlib.suppress(OSError):  # there is no message
+                    while message := channel.recv(64):
+                        silent_s = max(float(message), now_s - self._pulsed_at)
+
+            self._pulsed_at = now_s
             self._send("pulse")
             return silent_s
 
@@ -102,7 +112,9 @@ class Guardian:
         with self._lock:
             if self._running is None:
                 return
-            (process, channel), self._running = self._running, None
+            process, channel = self._running
+            self._running = None
+
             process.kill()  # before its channel closes, which would look like the agent's death
             process.wait()
             channel.close()
@@ -111,20 +123,25 @@ class Guardian:
         """Send a message, which names all workers. Restart a guardian that is gone. The caller holds the lock."""
         if self._running is None:
             return
+
         process, channel = self._running
-        words = [verb, *(f"{pid}:{started}" for pid, started in self._workers.items())]
+        fields = [verb, *(f"{pid}:{started}" for pid, started in self._workers.items())]
         try:
-            channel.send(" ".join(words).encode(), socket.MSG_NOSIGNAL)
+            channel.send(" ".join(fields).encode(), socket.MSG_NOSIGNAL)
         except BlockingIOError:
             pass  # it has not read for a long time; the next pulse says the same
         except OSError:
             self._running = None
             channel.close()
             if self._restarts_left <= 0:
-                text = "the guardian died again (status %s) and is not restarted: workers may outlive a killed agent"
-                log.warning(text, process.poll())
+                log.warning(
+                    "the guardian process died again (exit status %s) and will not be restarted; workers may "
+                    "be left running if this agent is killed",
+                    process.poll(),
+                )
                 return
+
             self._restarts_left -= 1
-            log.warning("the guardian died (status %s) and is restarted", process.poll())
+            log.warning("the guardian process died (exit status %s); restarting it", process.poll())
             self.start()
             self._send(verb)

@@ -56,7 +56,8 @@ class GuardianProcess:
         try:
             while message := os.read(self.channel, _MESSAGE_BYTES):
                 verb, *workers = message.split()
-                self.workers = {int(pid): int(started) for pid, started in (each.split(b":") for each in workers)}
+                pairs = (worker.split(b":") for worker in workers)
+                self.workers = {int(pid): int(started) for pid, started in pairs}
                 if verb == b"pulse" or not self.pulse_at:
                     self.pulse_at = time.monotonic()
                     self.fenced = False
@@ -66,11 +67,13 @@ class GuardianProcess:
 
     def check_silence(self) -> None:
         """Kill the workers if the agent has been silent for too long."""
-        now = time.monotonic()
-        if now - self.turn_at > _GAP_TURNS * self.turn_s and self.pulse_at:
-            self.pulse_at = now
-        self.turn_at = now
-        silent_s = now - self.pulse_at
+        now_s = time.monotonic()
+        was_suspended = now_s - self.turn_at > _GAP_TURNS * self.turn_s
+        if was_suspended and self.pulse_at:
+            self.pulse_at = now_s
+        self.turn_at = now_s
+
+        silent_s = now_s - self.pulse_at
         if self.pulse_at and not self.fenced and silent_s > self.timeout_s:
             self.fenced = True
             self.kill()
@@ -81,30 +84,35 @@ class GuardianProcess:
             self.turn_at = time.monotonic()
 
     def kill(self) -> None:
-        family = proctree.Family(self.workers, {self.token}, self.since, agent=self.agent)
-        family.kill(time.monotonic() + KILL_S)
+        tree = proctree.Family(self.workers, {self.token}, self.since, agent=self.agent)
+        tree.kill(time.monotonic() + KILL_S)
 
 
 def main() -> None:
     channel = int(sys.argv[1])
-    agent = int(sys.argv[2])
+    agent_pid = int(sys.argv[2])
+    token = sys.argv[3]
+    timeout_s = float(sys.argv[4])
+
     for signum in (*linux.JOB_SIGNALS, signal.SIGPIPE):
         signal.signal(signum, signal.SIG_IGN)
+
     os.set_blocking(channel, False)
     poller = select.poll()
     poller.register(channel, select.POLLIN)
-    pidfd = proctree.open_pidfd(agent)  # a fork of the agent may keep its end of the socket open
-    if pidfd >= 0 and os.getppid() == agent:
+    pidfd = proctree.open_pidfd(agent_pid)  # a fork of the agent may keep its end of the socket open
+    if pidfd >= 0 and os.getppid() == agent_pid:
         poller.register(pidfd, select.POLLIN)
-    guard = GuardianProcess(channel, agent, sys.argv[3], float(sys.argv[4]))
+
+    guardian = GuardianProcess(channel, agent_pid, token, timeout_s)
     events: dict[int, int] = {}
     while True:
-        turns = _GAP_TURNS - 1 if events else 1  # as a rule the next pulse comes within that time
-        events = dict(poller.poll(int(turns * guard.turn_s * 1000)))
-        if not guard.listen() or pidfd in events:
-            guard.kill()
+        ticks = _GAP_TURNS - 1 if events else 1  # as a rule the next pulse comes within that time
+        events = dict(poller.poll(int(ticks * guardian.turn_s * 1000)))
+        if not guardian.listen() or pidfd in events:
+            guardian.kill()
             return
-        guard.check_silence()
+        guardian.check_silence()
 
 
 if __name__ == "__main__":

@@ -80,15 +80,18 @@ class WorkerMonitor:
             if self._closing:
                 return
             self._closing = True
+
         if self._thread.is_alive() and self._thread is not threading.current_thread():
             self._loop.call_soon_threadsafe(self._loop.stop)
             self._thread.join(_JOIN_S)
+
         if not self._thread.is_alive():
             for admission in self._admissions.values():
                 admission.close()
             for _, exit_watch in self._watched.values():
                 exit_watch.close()
             self._loop.close()
+
         for worker in self.workers():
             worker.close()
 
@@ -97,15 +100,15 @@ class WorkerMonitor:
         with self._lock:
             self._generation = generation
             self._extra_env = dict(env)
-            gone = [worker for worker in self._workers if worker.returncode is not None]
+            reaped = [worker for worker in self._workers if worker.returncode is not None]
             self._workers = [worker for worker in self._workers if worker.returncode is None]
-        for worker in gone:
+        for worker in reaped:
             self._call(self._forget, worker)
 
     def workers(self, generation: int | None = None) -> tuple[WorkerProcess, ...]:
         """Return the known workers of one generation, or of all, in the order of their start."""
         with self._lock:
-            return tuple(w for w in self._workers if generation in (None, w.place.generation))
+            return tuple(worker for worker in self._workers if generation in (None, worker.place.generation))
 
     def launch(
         self,
@@ -119,14 +122,17 @@ class WorkerMonitor:
         """Start a worker of the current generation and watch it. Raises what ``Popen`` raises."""
         with self._lock:
             generation = self._generation
-            full = {**env, **self._extra_env}
-        full = self.prepare_env(as_task(full))
+            worker_env = {**env, **self._extra_env}
+        worker_env = self.prepare_env(as_task(worker_env))
         place = WorkerPlace(generation=generation, rank=int(env.get("RANK", -1)), local_rank=local_rank)
+
+        started = None
         if self.forks is not None:
-            forked = self.forks.fork(args, full, place, stdout, stderr)
-        else:
-            forked = None
-        child, pipe = forked or start_cold(args, {**full, TOKEN_VARIABLE: self.token}, stdout, stderr)
+            started = self.forks.fork(args, worker_env, place, stdout, stderr)
+        if started is None:
+            started = start_cold(args, {**worker_env, TOKEN_VARIABLE: self.token}, stdout, stderr)
+        child, pipe = started
+
         logs = tuple(Path(file.name) for file in (stderr, stdout) if file is not None and not isinstance(file, int))
         worker = WorkerProcess(child, pipe, args=args, place=place, token=self.token, may_show=self.may_show, logs=logs)
         with self._lock:
@@ -149,15 +155,15 @@ class WorkerMonitor:
             self._fail(error)
 
     def _fail(self, error: BaseException) -> None:
-        log.error(
-            "the thread that watches the workers failed; their exits are noticed later from now on", exc_info=error
-        )
+        log.error("the worker monitor thread failed; worker exits are no longer detected immediately", exc_info=error)
         self._loop.stop()
         self.on_error(error)
 
     def _watch(self, worker: WorkerProcess) -> None:
-        self._watched[worker] = LinkReader(), ExitWatch(self._loop, worker.pid, lambda: self._ended(worker))
+        exit_watch = ExitWatch(self._loop, worker.pid, lambda: self._ended(worker))
+        self._watched[worker] = (LinkReader(), exit_watch)
         self._loop.add_reader(worker.pipe.channel, self._read_reports, worker)
+
         if worker.pipe.entrance is not None:
             self._admissions[worker] = Admission(
                 worker,
@@ -179,14 +185,19 @@ class WorkerMonitor:
         status = worker.exit_status()
         if status is None:
             return
+
         self._read_reports(worker)
         self._loop.remove_reader(worker.pipe.channel)
         _, exit_watch = self._watched.pop(worker)
         exit_watch.close()
-        if (admission := self._admissions.pop(worker, None)) is not None:
+
+        admission = self._admissions.pop(worker, None)
+        if admission is not None:
             admission.close()
-            if (failed := worker.failed_process()) is not None and failed.exception is not None:
+            failed = worker.failed_process()
+            if failed is not None and failed.exception is not None:
                 self.on_report(worker, failed.exception)  # it came early, but the process was no helper
+
         self._report_exit(worker, status, now_ms)
         self._exited.discard(worker)
 
@@ -207,11 +218,16 @@ class WorkerMonitor:
             if not data:
                 self._loop.remove_reader(worker.pipe.channel)
                 return
+
             invalid_before = reader.junk
             messages = reader.feed(data)
             if invalid_before == 0 and reader.junk:
-                text = "rank %s (pid %s) sent a line that is not a valid message; all such lines are ignored"
-                log.warning(text, worker.place.rank, worker.pid)
+                log.warning(
+                    "rank %s (pid %s) sent its agent a line that is not a valid message; ignoring all such lines",
+                    worker.place.rank,
+                    worker.pid,
+                )
+
             for message in messages:
                 if worker in self._admissions:
                     self._admissions[worker].heard(message)
@@ -250,10 +266,10 @@ def _replace() -> None:
     original = getattr(handler_class, "_popen", None)
     if getattr(original, "lmres", False):
         return
+
+    parameters = None
     if callable(original):
         parameters = tuple(inspect.signature(original).parameters)
-    else:
-        parameters = None
     if handler_class is None or original is None or parameters != _EXPECTED:
         raise ConfigError(unsupported(f"has SubprocessHandler._popen with parameters {parameters}, not {_EXPECTED}"))
 

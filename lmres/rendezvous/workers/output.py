@@ -17,7 +17,10 @@ _COLOURS = re.compile(r"\x1b\[[0-9;]*m")
 
 def last_lines(logs: Sequence[Path]) -> tuple[str, ...]:
     """Return the last lines of the first log that is not empty."""
-    return next((tuple(lines[-MAX_LINES:]) for path in logs if (lines := _tail(path))), ())
+    for path in logs:
+        if lines := _tail(path):
+            return tuple(lines[-MAX_LINES:])
+    return ()
 
 
 def last_progress(logs: Sequence[Path], *, has_traceback: bool) -> tuple[str, ...]:
@@ -25,13 +28,15 @@ def last_progress(logs: Sequence[Path], *, has_traceback: bool) -> tuple[str, ..
 
     ``has_traceback``: an exception has ended the worker. Its traceback is left out, because the evidence has it.
     """
-    found: list[str] = []
+    recent_lines: list[str] = []
     for path in logs:
         lines = _tail(path)
         if has_traceback:
-            lines = lines[: next((i for i, line in enumerate(lines) if TRACEBACK in line), None)]
-        found += lines[-(MAX_LINES // len(logs)) :]
-    return tuple(found)
+            traceback_start = next((index for index, line in enumerate(lines) if TRACEBACK in line), len(lines))
+            lines = lines[:traceback_start]
+        lines_per_log = MAX_LINES // len(logs)
+        recent_lines += lines[-lines_per_log:]
+    return tuple(recent_lines)
 
 
 class LastWords:
@@ -40,12 +45,13 @@ class LastWords:
     def __init__(self, pid: int, fd: int) -> None:
         path = Path(f"/proc/{pid}/fd/{fd}")
         if not str(path.readlink()).startswith(f"/memfd:{ABORT_BUFFER}"):
-            raise OSError(f"descriptor {fd} of process {pid} is another file")
+            raise OSError(f"file descriptor {fd} of process {pid} is not the buffer for its abort message")
         self._fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         weakref.finalize(self, os.close, self._fd)
 
     def read(self) -> str:
-        return os.pread(self._fd, ABORT_BUFFER_BYTES, 0).partition(b"\0")[0].decode(errors="replace")
+        text, _, _ = os.pread(self._fd, ABORT_BUFFER_BYTES, 0).partition(b"\0")
+        return text.decode(errors="replace")
 
 
 def last_text(logs: Sequence[Path]) -> str:
@@ -63,5 +69,6 @@ def _tail(path: Path, count: int = MAX_LINES * MAX_CHARS) -> list[str]:
             text = file.read(count).decode(errors="replace")
     except OSError as error:
         text = f"{path} cannot be read: {error}"
+
     lines = (plain_text(_COLOURS.sub("", line)).rstrip() for line in text.splitlines())
     return [line[-MAX_CHARS:] for line in lines if line]

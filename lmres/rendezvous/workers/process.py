@@ -49,7 +49,8 @@ ExitFilter = Callable[["WorkerProcess", int], bool]
 """Returns whether torch may see this exit status of the worker now. The thread that polls calls it."""
 
 MAX_SAVES = 8
-MAX_FACTS, FACT_CHARS = 16, 200
+FACT_CHARS = 200
+MAX_FACTS = 16
 """Facts are part of each heartbeat, so they are few and short."""
 
 
@@ -67,11 +68,11 @@ class WorkerPipe:
     worker, and the socket at which a process below it may ask for them."""
 
     def __init__(self, *, has_entrance: bool = False) -> None:
-        with contextlib.ExitStack() as opened:
-            self.progress = opened.enter_context(contextlib.closing(ProgressPage()))
-            self.channel, self._theirs = map(opened.enter_context, socket.socketpair())
+        with contextlib.ExitStack() as cleanup:
+            self.progress = cleanup.enter_context(contextlib.closing(ProgressPage()))
+            self.channel, self._theirs = map(cleanup.enter_context, socket.socketpair())
             self.entrance = Entrance() if has_entrance else None
-            opened.pop_all()
+            cleanup.pop_all()
         self.channel.setblocking(False)
 
     @property
@@ -102,7 +103,8 @@ class ForkedChild:
         if self.returncode is None:
             self.returncode = 0  # as in Popen, if other code has reaped the process
             with contextlib.suppress(ChildProcessError):
-                self.returncode = os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1])
+                _, wait_status = os.waitpid(self.pid, 0)
+                self.returncode = os.waitstatus_to_exitcode(wait_status)
         return self.returncode
 
 
@@ -161,7 +163,10 @@ class Reported:
             case messages.StateLoaded():
                 self.restore_bytes = message.bytes
             case messages.WatchStatus():
-                self.unwatched = "" if message.armed else message.reason[:500] or "unknown"
+                if message.armed:
+                    self.unwatched = ""
+                else:
+                    self.unwatched = message.reason[:500] or "unknown"
                 if message.signal and message.stacks_fd >= 0:
                     self.stacks = message.signal, message.stacks_fd
             case messages.ProtectionLost(is_final=True):
@@ -176,7 +181,8 @@ class Reported:
                 self.loads = message.path
             case messages.WorkerFact():
                 facts = self.facts | {message.name[:FACT_CHARS]: message.value[:FACT_CHARS]}
-                self.facts = dict([(name, value) for name, value in facts.items() if value][:MAX_FACTS])
+                non_empty = [(name, value) for name, value in facts.items() if value]
+                self.facts = dict(non_empty[:MAX_FACTS])
             case messages.GotSignal():
                 self.signal = message.name
             case messages.SignalsSurvived():
@@ -197,7 +203,8 @@ class Reported:
 
     def note_exit(self, status: int) -> None:
         self.has_exited = True
-        self.failed |= self.is_left_out and status == ExitCode.INFRASTRUCTURE_LOST
+        if self.is_left_out and status == ExitCode.INFRASTRUCTURE_LOST:
+            self.failed = True
 
 
 class WorkerProcess:
@@ -229,7 +236,8 @@ class WorkerProcess:
         """The last attached process, if it failed before it trained and no other has come since."""
         self.failure: int | None = None
         """The exit status of the attached process, once it is known to be the worker's."""
-        self.reported = self._own_reported = Reported()
+        self._own_reported = Reported()
+        self.reported = self._own_reported
         self.last_words: LastWords | None = None
         self.is_overdue = False
         """Whether it has made no progress for longer than its timeout."""
@@ -243,7 +251,9 @@ class WorkerProcess:
     @property
     def training_pid(self) -> int:
         """The pid of the attached process, or without one that of the worker itself."""
-        attached = self.attached or (self.failed_early if self.failure else None)
+        attached = self.attached
+        if attached is None and self.failure:
+            attached = self.failed_early
         return attached.pid if attached is not None else self.pid
 
     @property
@@ -263,15 +273,22 @@ class WorkerProcess:
 
     def hand_to(self, attached: AttachedProcess | None) -> None:
         """Give the progress page to this process, and forget the last one's reports. None: to the worker itself."""
-        before = self.attached
+        previous = self.attached
         self.reported = Reported()
-        own = self.pid if self._own_reported.attached else 0
-        self.progress.clear(attached.pid if attached is not None else own)
+
+        if attached is not None:
+            writer_pid = attached.pid
+        elif self._own_reported.attached:
+            writer_pid = self.pid
+        else:
+            writer_pid = 0  # any process
+        self.progress.clear(writer_pid)
+
         self.attached = attached
         if attached is None:
             self.reported = self._own_reported
-        if before is not None:
-            before.close()
+        if previous is not None:
+            previous.close()
 
     def failed_process(self) -> AttachedProcess | None:
         """Return the process below this one whose failure is the worker's if the worker ends now."""
@@ -285,7 +302,10 @@ class WorkerProcess:
 
     def note_failure(self) -> None:
         """Set ``failure`` if a process below this one has failed."""
-        if self.failure is None and (failed := self.failed_process()) is not None:
+        if self.failure is not None:
+            return
+        failed = self.failed_process()
+        if failed is not None:
             self.failure = failed.status(self._own_status())
 
     @property
@@ -297,21 +317,30 @@ class WorkerProcess:
 
     def exit_status(self) -> int | None:
         """Return the exit status (negative: the signal) without reaping the process. None: it still runs."""
-        if self._result is None and (status := self._own_status()) is not None:
-            self.note_failure()
-            self._result = self.failure or status
+        if self._result is None:
+            status = self._own_status()
+            if status is not None:
+                self.note_failure()
+                self._result = self.failure or status
         return self._result
 
     def _own_status(self) -> int | None:
         """Return the status of the process itself. It is stored before this class reaps the process."""
-        if self._status is None:
-            try:
-                result = os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOWAIT | os.WNOHANG)
-            except ChildProcessError:  # another thread has just reaped it, or other code
-                self._status = STATUS_LOST if self._status is None else self._status
+        if self._status is not None:
+            return self._status
+
+        try:
+            result = os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOWAIT | os.WNOHANG)
+        except ChildProcessError:  # another thread has just reaped it, or other code
+            if self._status is None:
+                self._status = STATUS_LOST
+            return self._status
+
+        if result is not None:
+            if result.si_code == os.CLD_EXITED:
+                self._status = result.si_status
             else:
-                if result is not None:
-                    self._status = result.si_status if result.si_code == os.CLD_EXITED else -result.si_status
+                self._status = -result.si_status
         return self._status
 
     def poll(self) -> int | None:
@@ -325,12 +354,15 @@ class WorkerProcess:
 
     def wait(self, timeout: float | None = None) -> int:
         """Wait until the process ends, and reap it, also if its status is hidden. Raises ``TimeoutExpired``."""
-        end = math.inf if timeout is None else time.monotonic() + timeout
+        deadline_s = math.inf if timeout is None else time.monotonic() + timeout
         while self.exit_status() is None:
-            if (left_s := end - time.monotonic()) <= 0:
+            remaining_s = deadline_s - time.monotonic()
+            if remaining_s <= 0:
                 raise subprocess.TimeoutExpired(self.args, timeout or 0)
-            if (process := read_process(self.pid)) is not None:
-                wait_gone([process], min(left_s, 1.0))
+            process = read_process(self.pid)
+            if process is not None:
+                wait_gone([process], min(remaining_s, 1.0))
+
         self._child.wait()
         assert self.returncode is not None
         return self.returncode
@@ -355,20 +387,26 @@ def handled_by_torch() -> frozenset[signal.Signals]:
 
     Before that they may be ignored. For example, a shell that starts the agent in the background ignores SIGINT.
     """
-    names = os.environ.get("TORCHELASTIC_SIGNALS_TO_HANDLE", "SIGTERM,SIGINT,SIGHUP,SIGQUIT").split(",")
-    return frozenset(signal.Signals[name.strip()] for name in names if name.strip() in signal.Signals.__members__)
+    setting = os.environ.get("TORCHELASTIC_SIGNALS_TO_HANDLE", "SIGTERM,SIGINT,SIGHUP,SIGQUIT")
+    names = (name.strip() for name in setting.split(","))
+    return frozenset(signal.Signals[name] for name in names if name in signal.Signals.__members__)
 
 
 def start_cold(args: Sequence[str], env: Mapping[str, str], stdout: Stream, stderr: Stream) -> tuple[Child, WorkerPipe]:
     """Start a worker as a new process. Raises what ``Popen`` raises."""
     pipe = WorkerPipe(has_entrance=has_bootstrap(env.get("PYTHONPATH", "")))
-    numbers = pipe.worker_fds
-    env = {**env, **(pipe.entrance.env if pipe.entrance else {}), FDS_VARIABLE: f"{numbers[0]},{numbers[1]}"}
+    report_fd, page_fd = pipe.worker_fds
+    worker_env = dict(env)
+    if pipe.entrance is not None:
+        worker_env.update(pipe.entrance.env)
+    worker_env[FDS_VARIABLE] = f"{report_fd},{page_fd}"
+
     try:
-        child = start_tied(args, env, stdout=stdout, stderr=stderr, pass_fds=numbers)
+        child = start_tied(args, worker_env, stdout=stdout, stderr=stderr, pass_fds=(report_fd, page_fd))
     except BaseException:
         pipe.close()
         raise
+
     if pipe.entrance is None:  # else a process below the worker may need the descriptors
         pipe.handed_over()
     return child, pipe
@@ -382,24 +420,26 @@ def start_tied(
     # names are bound in advance, and ``PyDLL`` does not touch the interpreter lock.
     libc = ctypes.PyDLL(None)
     prctl = libc.prctl
-    handle = libc.signal
+    set_handler = libc.signal
     prctl.argtypes = (ctypes.c_int, *[ctypes.c_ulong] * 4)
-    handle.argtypes = (ctypes.c_int, ctypes.c_void_p)
-    handle.restype = ctypes.c_void_p
-    arguments = (linux.PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
-    # A scheduler may send a warning to all processes. A program without a handler for it must go on.
-    handlers = [(int(number), int(signal.SIG_IGN)) for number in linux.USER_SIGNALS]
-    handlers += [(int(number), int(signal.SIG_DFL)) for number in handled_by_torch()]
-    parent = os.getpid()
-    getppid = os.getppid
-    leave = os._exit
+    set_handler.argtypes = (ctypes.c_int, ctypes.c_void_p)
+    set_handler.restype = ctypes.c_void_p
+    prctl_args = (linux.PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
 
-    def in_child() -> None:
-        prctl(*arguments)
+    # A scheduler may send a warning to all processes. A program without a handler for it must go on.
+    handlers = [(int(signum), int(signal.SIG_IGN)) for signum in linux.USER_SIGNALS]
+    handlers += [(int(signum), int(signal.SIG_DFL)) for signum in handled_by_torch()]
+
+    parent_pid = os.getpid()
+    getppid = os.getppid
+    exit_now = os._exit
+
+    def preexec() -> None:
+        prctl(*prctl_args)
         for handler in handlers:
-            handle(*handler)
-        if getppid() != parent:  # the agent died before prctl, so the kernel will not send the signal
-            leave(127)
+            set_handler(*handler)
+        if getppid() != parent_pid:  # the agent died before prctl, so the kernel will not send the signal
+            exit_now(127)
 
     return subprocess.Popen(
         args,
@@ -408,5 +448,5 @@ def start_tied(
         stderr=stderr,
         start_new_session=True,
         pass_fds=pass_fds,
-        preexec_fn=in_child,  # noqa: PLW1509
+        preexec_fn=preexec,  # noqa: PLW1509
     )

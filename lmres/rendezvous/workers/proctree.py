@@ -54,7 +54,8 @@ def read_process(pid: int) -> Process | None:
         with open(f"/proc/{pid}/stat", "rb") as file:
             line = file.read()
         # The command's name is in parentheses and may contain any character, also parentheses.
-        return Process(pid, line[line.rindex(b")") + 2 :].split())
+        fields_start = line.rindex(b")") + 2
+        return Process(pid, line[fields_start:].split())
     except (OSError, ValueError, IndexError):
         return None
 
@@ -62,7 +63,14 @@ def read_process(pid: int) -> Process | None:
 def scan(known: dict[int, Process] | None = None) -> dict[int, Process]:
     """Return the process table by pid, including zombies. ``known``: older entries, which are not read again."""
     pids = (int(name) for name in os.listdir("/proc") if name.isdigit())  # noqa: PTH208 (no pathlib here)
-    return {pid: process for pid in pids if (process := (known and known.get(pid)) or read_process(pid))}
+    table = {}
+    for pid in pids:
+        process = known.get(pid) if known else None
+        if process is None:
+            process = read_process(pid)
+        if process is not None:
+            table[pid] = process
+    return table
 
 
 def carries(pid: int, marker: bytes) -> bool:
@@ -84,44 +92,51 @@ def open_pidfd(pid: int) -> int:
 
 def send_signal(process: Process, signum: int) -> bool:
     """Send a signal to exactly this process. Return False if it is gone or the signal is not permitted."""
-    descriptor = open_pidfd(process.pid)
+    pidfd = open_pidfd(process.pid)
     try:
-        now = read_process(process.pid)
-        if now is None or now.started != process.started:
+        current = read_process(process.pid)
+        if current is None or current.started != process.started:
             return False
-        if descriptor >= 0:
-            linux.pidfd_send_signal(descriptor, signum)
+        if pidfd >= 0:
+            linux.pidfd_send_signal(pidfd, signum)
         else:
             os.kill(process.pid, signum)
     except OSError:
         return False
     finally:
-        if descriptor >= 0:
-            os.close(descriptor)
+        if pidfd >= 0:
+            os.close(pidfd)
     return True
 
 
 def still_alive(process: Process) -> bool:
     """Return whether exactly this process still runs."""
-    now = read_process(process.pid)
-    return now is not None and now.started == process.started and now.alive
+    current = read_process(process.pid)
+    return current is not None and current.started == process.started and current.alive
 
 
 def wait_gone(processes: list[Process], timeout_s: float) -> list[Process]:
     """Wait until all processes have ended, for at most ``timeout_s``. Return those that still run."""
-    end = time.monotonic() + timeout_s
+    deadline_s = time.monotonic() + timeout_s
     for process in processes:
         poller = select.poll()
-        descriptor = open_pidfd(process.pid)
-        if descriptor >= 0:
-            poller.register(descriptor, select.POLLIN)
+        pidfd = open_pidfd(process.pid)
+        if pidfd >= 0:
+            poller.register(pidfd, select.POLLIN)
+
         try:
             # Checked after the pidfd is open, because another process may have had the pid by then.
-            while still_alive(process) and (left_s := end - time.monotonic()) > 0:
-                poller.poll(max(1, int(1000 * (left_s if descriptor >= 0 else min(left_s, _POLL_S)))))
+            while still_alive(process):
+                wait_s = deadline_s - time.monotonic()
+                if wait_s <= 0:
+                    break
+                if pidfd < 0:
+                    wait_s = min(wait_s, _POLL_S)
+                poller.poll(max(1, int(1000 * wait_s)))
         finally:
-            if descriptor >= 0:
-                os.close(descriptor)
+            if pidfd >= 0:
+                os.close(pidfd)
+
     return [process for process in processes if still_alive(process)]
 
 
@@ -142,11 +157,15 @@ class Family:
     def members(self) -> list[Process]:
         """Return every member that runs now, including the roots, in order of pid."""
         table = scan()
-        spared = {p.pid for p in table.values() if self._spare and self._spare in (p.pid, p.session)}
+        spared: set[int] = set()
+        if self._spare:
+            spared = {pid for pid, process in table.items() if self._spare in (pid, process.session)}
         excluded = with_descendants(spared, table) | self._excluded
-        first = {p.pid for p in table.values() if p.pid not in excluded and self._belongs(p, table)}
-        family = [table[pid] for pid in sorted(with_descendants(first, table) - excluded)]
-        members = [process for process in family if process.alive and process.started >= self._since]
+
+        matched = {pid for pid, process in table.items() if pid not in excluded and self._belongs(process, table)}
+        candidates = [table[pid] for pid in sorted(with_descendants(matched, table) - excluded)]
+        members = [process for process in candidates if process.alive and process.started >= self._since]
+
         self._seen.update((process.pid, process.started) for process in members)
         return members
 
@@ -158,20 +177,22 @@ class Family:
         """
         killed: set[int] = set()
         while True:
-            left = self.members()
-            left_s = end - time.monotonic()
-            if not left or (left_s <= 0 and killed):
-                return killed - {process.pid for process in left}, left
-            for process in left:
+            survivors = self.members()
+            remaining_s = end - time.monotonic()
+            if not survivors or (remaining_s <= 0 and killed):
+                return killed - {process.pid for process in survivors}, survivors
+
+            for process in survivors:
                 send_signal(process, signal.SIGKILL)
                 killed.add(process.pid)
-            wait_gone(left, max(0.0, min(left_s, _ROUND_S)))
+            wait_gone(survivors, max(0.0, min(remaining_s, _ROUND_S)))
 
     def _belongs(self, process: Process, table: dict[int, Process]) -> bool:
         if process.started < self._since or not process.alive:
             return False
         if self._seen.get(process.pid) == process.started:
             return True
+
         # A root's session or group keeps its number after the root's end, until another process gets the pid.
         for leader in self._roots.keys() & {process.session, process.group}:
             if leader not in table or table[leader].started == self._roots[leader]:
@@ -181,9 +202,9 @@ class Family:
 
 def with_descendants(pids: set[int], table: dict[int, Process]) -> set[int]:
     """Return those of these pids that are in the process table, and all processes below them."""
-    family: set[int] = set()
+    subtree: set[int] = set()
     children = pids & table.keys()
     while children:
-        family |= children
-        children = {pid for pid, process in table.items() if process.parent in children} - family
-    return family
+        subtree |= children
+        children = {pid for pid, process in table.items() if process.parent in children} - subtree
+    return subtree

@@ -19,6 +19,7 @@ import sys
 import threading
 import time
 from dataclasses import dataclass, field
+from typing import Literal
 
 from lmres.link import page
 from lmres.scout.hangs.report import MAX_RECENT, PHASES, DeviceObservation, GroupObservation, OpMark, Phase
@@ -77,7 +78,10 @@ class PageView:
         There is room for 16; a further one replaces the group that was not used for the longest time. An ``OpMark``
         with number 0 is a send or a receive, which are not counted. ``left`` is the number of the newest operation that
         is known to be finished; the end of an asynchronous operation is not known."""
-        return tuple(g for at in range(_word(self.reads[0], page.GROUPS_AT)) if (g := _group(*self.reads, at)))
+        data, previous_data = self.reads
+        group_count = _word(data, page.GROUPS_AT)
+        groups = (_group(data, previous_data, index) for index in range(group_count))
+        return tuple(group for group in groups if group is not None)
 
 
 class ProgressPage:
@@ -102,8 +106,11 @@ class ProgressPage:
         """The number of completed steps. It remains readable after ``close``."""
         with self._lock:  # the lock keeps the descriptor open
             data = os.pread(self.fd, _STEP_END, 0) if self.fd >= 0 else b""
-        if len(data) == _STEP_END and page.HEADER.unpack_from(data)[:2] == _KIND:
-            self._step = page.COUNTERS.unpack_from(data, page.COUNTERS_AT)[0]
+
+        if len(data) == _STEP_END:
+            magic, version, _ = page.HEADER.unpack_from(data)
+            if (magic, version) == _KIND:
+                self._step, _ = page.COUNTERS.unpack_from(data, page.COUNTERS_AT)
         return self._step
 
     def pause(self, step: int, beyond: int = 0) -> None:
@@ -130,9 +137,9 @@ class ProgressPage:
         with self._lock:
             if self.fd >= 0:
                 header = page.HEADER.pack(*_KIND, writer)
-                rest_at = page.PAUSE_AT + page.PAUSE.size
+                pause_end = page.PAUSE_AT + page.PAUSE.size
                 os.pwrite(self.fd, header.ljust(page.PAUSE_AT, b"\0"), 0)
-                os.pwrite(self.fd, bytes(page.PAGE_BYTES - rest_at), rest_at)
+                os.pwrite(self.fd, bytes(page.PAGE_BYTES - pause_end), pause_end)
 
     def look(self, pid: int | None = None) -> PageView | None:
         """Return the contents of the page. None: it cannot be read, and ``blind`` holds the reason. Never raises.
@@ -141,25 +148,30 @@ class ProgressPage:
         """
         try:
             if self.fd < 0:
-                raise ValueError("the page is closed")
+                raise ValueError("the progress page is closed")
+
             data = os.pread(self.fd, page.PAGE_BYTES, 0)
             for _ in range(_READS):
-                before, data = data, os.pread(self.fd, page.PAGE_BYTES, 0)
-                if data[: page.GROUP_AT] == before[: page.GROUP_AT]:
+                previous_data = data
+                data = os.pread(self.fd, page.PAGE_BYTES, 0)
+                if data[: page.GROUP_AT] == previous_data[: page.GROUP_AT]:
                     break
-            if len(data) < page.PAGE_BYTES or len(before) < page.PAGE_BYTES:
-                raise ValueError(f"the page has {len(data)} bytes, expected {page.PAGE_BYTES}")
-            view = decode(data, before, pid)
+
+            if len(data) < page.PAGE_BYTES or len(previous_data) < page.PAGE_BYTES:
+                raise ValueError(f"the progress page has {len(data)} bytes, expected {page.PAGE_BYTES}")
+            view = decode(data, previous_data, pid)
         except (OSError, ValueError, struct.error) as error:
             self.blind = str(error)
             return None
+
         self.blind = ""
         return view
 
     def close(self) -> None:
         self._step = self.step
         with self._lock:
-            fd, self.fd = self.fd, -1
+            fd = self.fd
+            self.fd = -1
             if fd >= 0:
                 os.close(fd)
 
@@ -171,45 +183,57 @@ def _word(data: bytes, at: int) -> int:
 def decode(data: bytes, before: bytes, pid: int | None = None) -> PageView:
     """Return the contents of a page from two reads of it, of which ``before`` is the earlier one. Raises ValueError if
     the data is not a page or another process has written it."""
-    magic, version, writer = page.HEADER.unpack_from(data)
+    magic, version, writer_pid = page.HEADER.unpack_from(data)
     if (magic, version) != _KIND:
-        raise ValueError(f"the page begins with {magic!r} version {version}, expected {_KIND[0]!r} version {_KIND[1]}")
-    if writer == 0:
-        raise ValueError("no worker has attached")
-    if pid is not None and writer != pid:
-        raise ValueError(f"the page was written by process {writer}, expected {pid}")
-    step, step_ns = page.COUNTERS.unpack_from(data, page.COUNTERS_AT)
-    events, event_ns, phase, phase_ns = page.EVENT_PHASE.unpack_from(data, page.EVENT_AT)
-    waiting, loader, files = page.TIMES.unpack_from(data, page.TIMES_AT)
-    armed = _word(data, page.ARMED_AT)
-    groups = _word(data, page.GROUPS_AT)
-    if phase >= len(PHASES) or groups > page.MAX_GROUPS or armed > 1:
         raise ValueError(
-            f"the page has phase {phase} and {groups} groups, which are invalid: other code has written to it"
+            f"the progress page begins with {magic!r} version {version}, "
+            f"expected {page.PAGE_MAGIC!r} version {page.PAGE_VERSION}"
         )
+    if writer_pid == 0:
+        raise ValueError("lmres has not attached to the worker")
+    if pid is not None and writer_pid != pid:
+        raise ValueError(f"the progress page was written by process {writer_pid}, expected {pid}")
+
+    step, step_ns = page.COUNTERS.unpack_from(data, page.COUNTERS_AT)
+    event_count, event_ns, phase, phase_ns = page.EVENT_PHASE.unpack_from(data, page.EVENT_AT)
+    collective_ns, loader_ns, io_ns = page.TIMES.unpack_from(data, page.TIMES_AT)
+    armed = _word(data, page.ARMED_AT)
+    group_count = _word(data, page.GROUPS_AT)
+    if phase >= len(PHASES) or group_count > page.MAX_GROUPS or armed > 1:
+        raise ValueError(
+            f"the progress page is invalid (phase {phase}, {group_count} groups); code outside lmres overwrote it"
+        )
+
     pace = page.PACE.unpack_from(data, page.PACE_AT)
-    exchanged_at, *partners = page.PARTNERS.unpack_from(data, page.PARTNERS_AT)
+    is_pace_measured = pace[0] != 0
+
+    exchange_step, *distances = page.PARTNERS.unpack_from(data, page.PARTNERS_AT)
+    partners: tuple[int, ...] = ()
+    if step - exchange_step <= page.PARTNERS_WITHIN_STEPS:
+        partners = tuple(sorted(set(distances) - {0}))
+
+    has_main_returned = _word(data, page.RETURNED_AT) == step + 1
     return PageView(
-        pid=writer,
+        pid=writer_pid,
         step=step,
         step_ns=step_ns,
         first_ns=_word(data, page.FIRST_AT),
-        event_count=events,
+        event_count=event_count,
         event_ns=max(event_ns, step_ns),
         phase=PHASES[phase],
         phase_ns=phase_ns,
-        collective_ns=waiting,
-        loader_ns=loader,
-        io_ns=files,
+        collective_ns=collective_ns,
+        loader_ns=loader_ns,
+        io_ns=io_ns,
         armed=bool(armed),
         reads=(data, before),
         in_loop=bool(_word(data, page.IN_LOOP_AT)),
         saves=_word(data, page.SAVES_AT),
         saved_ns=_word(data, page.SAVED_AT),
-        in_exit_handlers=_word(data, page.RETURNED_AT) == step + 1 and PHASES[phase] != "end",
+        in_exit_handlers=has_main_returned and PHASES[phase] != "end",
         device=_device(data),
-        device_pace=pace if pace[0] else (),
-        partners=tuple(sorted(set(partners) - {0})) if step - exchanged_at <= page.PARTNERS_WITHIN_STEPS else (),
+        device_pace=pace if is_pace_measured else (),
+        partners=partners,
     )
 
 
@@ -217,9 +241,18 @@ def _device(data: bytes) -> DeviceObservation | None:
     queued = _word(data, page.QUEUED_AT)
     if not queued:
         return None
+
     passed, moved_ns, polled_ns, stall_ns = page.DEVICE.unpack_from(data, page.DEVICE_AT)
+    state: Literal["waits", "works", "idle"]
+    if passed % 2 == 1:
+        state = "waits"
+    elif passed < 2 * queued:
+        state = "works"
+    else:
+        state = "idle"
+
     return DeviceObservation(
-        state="waits" if passed % 2 else "works" if passed < 2 * queued else "idle",
+        state=state,
         quiet_ms=max(0, polled_ns - moved_ns) // 1_000_000,
         age_ms=max(0, time.monotonic_ns() - polled_ns) // 1_000_000,
         stall_ms=stall_ns // 1_000_000,
@@ -227,20 +260,23 @@ def _device(data: bytes) -> DeviceObservation | None:
 
 
 def _group(data: bytes, before: bytes, index: int) -> GroupObservation | None:
-    at = page.GROUP_AT + index * page.GROUP_BYTES
-    written, entered, left = page.GROUP.unpack_from(data, at)
-    name, ranks = page.GROUP_TEXTS.unpack_from(data, at + page.GROUP_TEXTS_AT)
-    texts = slice(at + page.GROUP_TEXTS_AT, at + page.GROUP_TEXTS_AT + page.GROUP_TEXTS.size)
-    if data[texts] != before[texts] or not _text(name):  # the entry is being replaced by another group
+    offset = page.GROUP_AT + index * page.GROUP_BYTES
+    written, entered, left = page.GROUP.unpack_from(data, offset)
+    name, ranks = page.GROUP_TEXTS.unpack_from(data, offset + page.GROUP_TEXTS_AT)
+    text_span = slice(offset + page.GROUP_TEXTS_AT, offset + page.GROUP_TEXTS_AT + page.GROUP_TEXTS.size)
+    if data[text_span] != before[text_span] or not _text(name):  # the entry is being replaced by another group
         return None
+
     marks = []
-    for place in range(max(1, written - MAX_RECENT + 1), written + 1):
-        op_at = at + page.RING_AT + (place - 1) % page.RING * page.OP.size
-        entry = slice(op_at, op_at + page.OP.size)
-        first, number, step, op, shape, last = page.OP.unpack(data[entry])
-        if first == place == last and data[entry] == before[entry] and _text(op):  # else the worker was writing it
+    for sequence in range(max(1, written - MAX_RECENT + 1), written + 1):
+        op_offset = offset + page.RING_AT + (sequence - 1) % page.RING * page.OP.size
+        entry = slice(op_offset, op_offset + page.OP.size)
+        head_sequence, number, step, op, shape, tail_sequence = page.OP.unpack(data[entry])
+        is_consistent = head_sequence == sequence == tail_sequence and data[entry] == before[entry]
+        if is_consistent and _text(op):  # else the worker was writing it
             marks.append(OpMark(number=number, op=_text(op), shape=_text(shape), step=step))
-    started = _word(data, at + page.STARTED_AT)
+
+    started = _word(data, offset + page.STARTED_AT)
     return GroupObservation(
         name=_text(name),
         ranks=parse_ranks(_text(ranks)),
@@ -263,12 +299,16 @@ def _text(field: bytes) -> str:
 def parse_ranks(text: str) -> tuple[int, ...]:
     """Return the ranks of a text like ``0-3,8`` or ``0-12/4`` (every fourth). The result is empty if the text is not
     valid."""
+    if not text:
+        return ()
+
     result: list[int] = []
-    for part in text.split(",") if text else ():
+    for part in text.split(","):
         match = _SPAN.fullmatch(part)
         if match is None:
             return ()
-        ranks = range(int(match[1]), int(match[2] or match[1]) + 1, int(match[3] or 1))
+        first, last, stride = match.groups()
+        ranks = range(int(first), int(last or first) + 1, int(stride or 1))
         if len(result) + len(ranks) > MAX_RANKS:
             return ()
         result += ranks

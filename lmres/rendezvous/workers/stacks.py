@@ -55,9 +55,11 @@ class StackReader:
                     return None
                 if not self._can_run():
                     return None
+
                 file.truncate(0)
                 linux.tgkill(self._pid, self._find_inspector(), self._signal_number)
                 self._is_request_pending = True
+
                 deadline_s = time.monotonic() + timeout_s
                 while (answer := _last_answer(file.fileno())) is None:
                     if time.monotonic() >= deadline_s:
@@ -78,6 +80,7 @@ class StackReader:
             with self._open() as file:
                 if not self._can_run() or not self._main_thread_handles_signal():
                     return ()
+
                 start = os.fstat(file.fileno()).st_size
                 linux.tgkill(self._pid, self._pid, self._signal_number)
                 end = _wait_for_output(file.fileno(), start, time.monotonic() + timeout_s)
@@ -115,7 +118,8 @@ class StackReader:
         return name.strip() == INSPECTOR_THREAD.encode()
 
     def _can_run(self) -> bool:
-        return read_status(self._pid, self._pid).get("State", "?")[0] in "RSD"
+        state = read_status(self._pid, self._pid).get("State", "?")
+        return state[0] in "RSD"
 
     def _main_thread_handles_signal(self) -> bool:
         status = read_status(self._pid, self._pid)
@@ -127,10 +131,12 @@ class StackReader:
 
 def parse_faulthandler(text: str) -> tuple[str, ...]:
     """Return the frames of the last stack in the output of ``faulthandler``, outermost first."""
+    _, _, last_stack = text.rpartition("Stack (most recent call first):\n")
     frames = []
-    for line in text.rpartition("Stack (most recent call first):\n")[2].splitlines():
-        if (frame := _FRAME.match(line)) is not None:
-            frames.append(f"{frame[1]}:{frame[2]} {frame[3]}")
+    for line in last_stack.splitlines():
+        if match := _FRAME.match(line):
+            path, line_number, function = match.groups()
+            frames.append(f"{path}:{line_number} {function}")
         elif line == "  ...":  # it writes at most 100 frames
             frames.append(OMITTED_FRAMES)
     return tuple(reversed(frames))

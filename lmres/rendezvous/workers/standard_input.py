@@ -28,7 +28,7 @@ class StandardInput:
             elif stat.S_ISFIFO(mode) and _events() == select.POLLIN | select.POLLHUP:
                 self._piped = _refill_pipe(None)
         except OSError as error:
-            log.debug("the standard input cannot be repeated after a restart: %s", error)
+            log.debug("restarted workers will not be able to reread the standard input: %s", error)
 
     def rewind(self) -> None:
         """Put the input back as it was. Call it before workers restart."""
@@ -38,7 +38,7 @@ class StandardInput:
             elif self._piped:
                 _refill_pipe(self._piped)
         except OSError as error:
-            log.warning("the restarted workers cannot read the standard input again: %s", error)
+            log.warning("failed to rewind the standard input, so the restarted workers cannot read it again: %s", error)
 
 
 def _events() -> int:

@@ -71,22 +71,33 @@ def stop_workers(
     ``number``: the signal in place of SIGTERM for the workers' process groups and the processes that train.
     """
     agent = read_process(os.getpid())
+    agent_started = agent.started if agent is not None else 0
     roots = {worker.pid: worker.started_ticks for worker in workers}
-    family = Family(roots, {worker.token for worker in workers}, agent.started if agent is not None else 0, spare=spare)
-    members = family.members()
-    wrapped = [w.attached.pid for w in workers if w.attached is not None and not w.attached.has_ended]
-    _terminate(workers, members, {reader for pid in wrapped for reader in output_readers(pid, members)}, number)
+    tokens = {worker.token for worker in workers}
+    tree = Family(roots, tokens, agent_started, spare=spare)
+    members = tree.members()
+
+    wrapped_pids = [
+        worker.attached.pid for worker in workers if worker.attached is not None and not worker.attached.has_ended
+    ]
+    readers: set[int] = set()
+    for pid in wrapped_pids:
+        readers |= output_readers(pid, members)
+
+    _terminate(workers, members, readers, number)
     for worker in workers:
         worker.progress.pause(0)  # a program may react to SIGTERM at its next step, for example to save a checkpoint
     wait_gone(members, grace_s)
     if grace_s and any(worker.exit_status() is None for worker in workers):
         on_late()
     stopped = {worker.pid for worker in workers if worker.exit_status() is not None}
-    end_s = time.monotonic() + KILL_S
-    killed, left = family.kill(end_s)
-    while any(worker.exit_status() is None for worker in workers) and time.monotonic() < end_s:
+
+    deadline_s = time.monotonic() + KILL_S
+    killed, survivors = tree.kill(deadline_s)
+    while any(worker.exit_status() is None for worker in workers) and time.monotonic() < deadline_s:
         time.sleep(_POLL_S)  # a process looks dead before its last thread has ended, or while a debugger holds it
-    unkillable = {process.pid for process in left}
+
+    unkillable = {process.pid for process in survivors}
     unkillable.update(worker.pid for worker in workers if worker.exit_status() is None)
     return StopReport(
         stopped=tuple(sorted(stopped)),
@@ -96,40 +107,49 @@ def stop_workers(
 
 
 def _terminate(workers: Sequence[WorkerProcess], members: Sequence[Process], readers: set[int], number: int) -> None:
-    training = {worker.attached.pid for worker in workers if worker.attached is not None}
-    groups = set()
-    with_reader = {process.group for process in members if process.pid in readers}
+    training_pids = {worker.attached.pid for worker in workers if worker.attached is not None}
+    signalled_groups = set()
+    reader_groups = {process.group for process in members if process.pid in readers}
     for worker in workers:
-        if worker.pid in with_reader:
+        if worker.pid in reader_groups:
             continue
         leader = read_process(worker.pid)  # a zombie keeps its group's number until it is reaped
         if leader is not None and leader.started == worker.started_ticks and leader.group == worker.pid:
             with contextlib.suppress(OSError):
                 os.killpg(worker.pid, number)
-                groups.add(worker.pid)
+                signalled_groups.add(worker.pid)
+
     for process in sorted(members, key=lambda member: member.started):  # else a shell would start its next command
-        if process.group not in groups and process.pid not in readers:
-            send_signal(process, number if process.pid in training else signal.SIGTERM)
+        if process.group in signalled_groups or process.pid in readers:
+            continue
+        if process.pid in training_pids:
+            send_signal(process, number)
+        else:
+            send_signal(process, signal.SIGTERM)
+
     for process in members:
-        now = read_process(process.pid)
-        if now is not None and now.state == "T":
+        current = read_process(process.pid)
+        if current is not None and current.state == "T":
             send_signal(process, signal.SIGCONT)
 
 
 def await_saves(workers: Sequence[WorkerProcess], end_s: Callable[[], float]) -> None:
     """Wait until no worker is saving, or until the monotonic clock reaches ``end_s()``."""
-    saves = [_Saving(worker) for worker in workers]
-    told = set[_Saving]()
-    while busy := [save for save in saves if save.poll()]:
-        left_s = end_s() - time.monotonic()
-        if left_s <= 0:
-            for save in busy:
-                log.warning("%s, but its time is over (workers.save_grace_s); the checkpoint may be incomplete", save)
+    trackers = [_Saving(worker) for worker in workers]
+    logged = set[_Saving]()
+    while saving := [tracker for tracker in trackers if tracker.poll()]:
+        remaining_s = end_s() - time.monotonic()
+        if remaining_s <= 0:
+            for tracker in saving:
+                log.warning(
+                    "%s, but the grace period (workers.save_grace_s) expired; the checkpoint may be incomplete", tracker
+                )
             return
-        for save in busy:
-            if save not in told:
-                told.add(save)
-                log.info("%s; waiting for up to %.0f s before the workers are stopped", save, left_s)
+
+        for tracker in saving:
+            if tracker not in logged:
+                logged.add(tracker)
+                log.info("%s; waiting for up to %.0f s before the workers are stopped", tracker, remaining_s)
         time.sleep(_POLL_S)
 
 
@@ -145,8 +165,10 @@ class _Saving:
         self._in_background = False
 
     def __str__(self) -> str:
-        files = f" ({', '.join(self._files[:3])})" if self._files else ""
-        return f"rank {self._worker.place.rank} is writing a checkpoint{files}"
+        text = f"rank {self._worker.place.rank} is writing a checkpoint"
+        if self._files:
+            text += f" ({', '.join(self._files[:3])})"
+        return text
 
     def poll(self) -> bool:
         """Inspect the worker. Return whether it writes, or may be between two files."""
@@ -158,21 +180,24 @@ class _Saving:
             return False
         if worker.reported.failed and view.phase == "checkpoint_io" and view.saves == 1:
             return False  # it has stopped before that save, for its bad numbers
-        in_own_code = view.phase in _OWN_CODE and not worker.reported.failed
-        if self._find_writes(view, in_own_code=in_own_code):
+
+        in_user_code = view.phase in _OWN_CODE and not worker.reported.failed
+        if self._find_writes(view, in_own_code=in_user_code):
             self._wrote_ns = now_ns
-            self._in_background = not in_own_code
+            self._in_background = not in_user_code
             return True
-        wrote_ns = max(self._wrote_ns, view.saved_ns)
-        if not (in_own_code or view.saves or self._in_background):
+
+        last_write_ns = max(self._wrote_ns, view.saved_ns)
+        if not (in_user_code or view.saves or self._in_background):
             self._left_ns = now_ns
-        has_moved_on = max(self._left_ns, view.step_ns) > wrote_ns
-        return not has_moved_on and now_ns - wrote_ns < BETWEEN_FILES_NS
+        has_moved_on = max(self._left_ns, view.step_ns) > last_write_ns
+        return not has_moved_on and now_ns - last_write_ns < BETWEEN_FILES_NS
 
     def _find_writes(self, view: PageView, *, in_own_code: bool) -> bool:
         kept_open = self._worker.reported.kept_open
-        files = []
         if kept_open is not None and (in_own_code or view.saves):  # before the first step, any file may be a log
             files = [path for path in written_files(self._worker.training_pid) if checksum(path) not in kept_open]
-        self._files = files or self._files
-        return bool(files) or (view.saves > 0 and view.phase == "checkpoint_io")
+            if files:
+                self._files = files
+                return True
+        return view.saves > 0 and view.phase == "checkpoint_io"

@@ -30,29 +30,40 @@ TASK_VARIABLES = frozenset({HOSTS_VARIABLE, _CPUS, "SLURM_GTIDS", *_COUNTS, *" "
 
 
 def _with_role_ranks(env: Mapping[str, str]) -> dict[str, str]:
-    found = dict(env)
-    if place := found.pop(ROLE_VARIABLE, ""):
-        index, count = map(int, place.split("/"))
+    worker_env = dict(env)
+    if role_position := worker_env.pop(ROLE_VARIABLE, ""):
+        node_index, node_count = map(int, role_position.split("/"))
         workers = int(env["LOCAL_WORLD_SIZE"])
-        found["ROLE_RANK"] = str(index * workers + int(env["RANK"]) % workers)
-        found["ROLE_WORLD_SIZE"] = str(count * workers)
-    return found
+        worker_env["ROLE_RANK"] = str(node_index * workers + int(env["RANK"]) % workers)
+        worker_env["ROLE_WORLD_SIZE"] = str(node_count * workers)
+    return worker_env
 
 
 def as_task(env: Mapping[str, str]) -> dict[str, str]:
     """Return the environment of a worker that gets ``env`` from torchrun and its agent."""
-    if env.get(ALONE_VARIABLE) == "1" == env.get("WORLD_SIZE"):
+    if env.get(ALONE_VARIABLE) == "1" and env.get("WORLD_SIZE") == "1":
         return {name: value for name, value in env.items() if name not in _OF_A_LAUNCHER}
-    env = _with_role_ranks(env)
+
+    worker_env = _with_role_ranks(env)
     if command_id := env.get(COMMAND_ID_VARIABLE):
-        env = {**env, "TORCHELASTIC_RUN_ID": command_id}
+        worker_env["TORCHELASTIC_RUN_ID"] = command_id
     if HOSTS_VARIABLE not in env:
-        return dict(env)
-    found = dict(env) | {name: env[source] for source, names in _SOURCES.items() for name in names.split()}
+        return worker_env
+
+    for source, aliases in _SOURCES.items():
+        for name in aliases.split():
+            worker_env[name] = env[source]
+
     workers = int(env["LOCAL_WORLD_SIZE"])
     nodes = int(env["GROUP_WORLD_SIZE"])
-    found |= dict.fromkeys(_COUNTS, f"{workers}(x{nodes})" if nodes > 1 else str(workers))
-    found["SLURM_GTIDS"] = ",".join(str(int(env["GROUP_RANK"]) * workers + rank) for rank in range(workers))
+    tasks_per_node = str(workers)
+    if nodes > 1:
+        tasks_per_node += f"(x{nodes})"
+    for name in _COUNTS:
+        worker_env[name] = tasks_per_node
+
+    first_rank = int(env["GROUP_RANK"]) * workers
+    worker_env["SLURM_GTIDS"] = ",".join(str(first_rank + local_rank) for local_rank in range(workers))
     if env.get(_CPUS, "").isdecimal():
-        found[_CPUS] = str(max(1, int(env[_CPUS]) // workers))
-    return found
+        worker_env[_CPUS] = str(max(1, int(env[_CPUS]) // workers))
+    return worker_env

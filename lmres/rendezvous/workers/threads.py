@@ -64,6 +64,7 @@ def sample_worker(pid: int, stacks: WorkerStacks, at_ms: int) -> WorkerSample | 
     children = _descendants(pid)
     unmatched = list(stacks.others)
     by_native_id = {stack.native_id: stack for stack in stacks.others}
+
     main = None
     others = []
     for thread_id in thread_ids(pid):
@@ -79,6 +80,7 @@ def sample_worker(pid: int, stacks: WorkerStacks, at_ms: int) -> WorkerSample | 
         others.append(sample)
         if stack is not None:
             unmatched.remove(stack)
+
     if main is None:
         return None
     others += [ThreadSample(thread_id=0, stack=stack) for stack in unmatched]
@@ -94,21 +96,29 @@ def sample_worker(pid: int, stacks: WorkerStacks, at_ms: int) -> WorkerSample | 
 def _sample_thread(
     pid: int, thread_id: int, status: dict[str, str], stack: ThreadStack | None, *, has_children: bool
 ) -> ThreadSample | None:
-    stat = _read(pid, thread_id, "stat").rpartition(")")[2].split()
+    _, _, after_name = _read(pid, thread_id, "stat").rpartition(")")
+    stat = after_name.split()
     if not stat:
         return None
+
+    minor_faults = int(stat[7])
+    major_faults = int(stat[9])
+    user_ticks = int(stat[11])
+    system_ticks = int(stat[12])
     io_counters = _read_fields(pid, thread_id, "io")
+
     wait: Wait = "unknown"
     wait_left_ms = None
     if stack is not None:
         wait, wait_left_ms = _read_wait(pid, thread_id, has_children=has_children)
+
     return ThreadSample(
         thread_id=thread_id,
         stack=stack,
         wait=wait,
         wait_left_ms=wait_left_ms,
-        cpu_ms=(int(stat[11]) + int(stat[12])) * _MS_PER_TICK,
-        page_faults=int(stat[7]) + int(stat[9]),
+        cpu_ms=(user_ticks + system_ticks) * _MS_PER_TICK,
+        page_faults=minor_faults + major_faults,
         wakeups=int(status.get("voluntary_ctxt_switches", 0)),
         io_bytes=int(io_counters.get("rchar", 0)) + int(io_counters.get("wchar", 0)),
     )
@@ -116,19 +126,21 @@ def _sample_thread(
 
 def _read_wait(pid: int, thread_id: int, *, has_children: bool) -> tuple[Wait, int | None]:
     """Return what a thread waits for, and the milliseconds until the wait times out, if it has a deadline."""
-    words = _read(pid, thread_id, "syscall").split()
-    if not words or _SYSTEM_CALLS is None:
+    fields = _read(pid, thread_id, "syscall").split()
+    if not fields or _SYSTEM_CALLS is None:
         return "unknown", None
-    if words[0] == "running":
+    if fields[0] == "running":
         return "running", None
-    number = int(words[0])
-    arguments = [int(word, 16) for word in words[1:]]
-    if number == _SYSTEM_CALLS.clock_nanosleep:
+
+    syscall = int(fields[0])
+    arguments = [int(word, 16) for word in fields[1:]]
+    if syscall == _SYSTEM_CALLS.clock_nanosleep:
         clock, flags, address = arguments[:3]
         if flags & _TIMER_ABSTIME:
             return "sleep", _time_left_ms(pid, address, clock)
         return "sleep", None
-    if number == _SYSTEM_CALLS.futex:
+
+    if syscall == _SYSTEM_CALLS.futex:
         operation = arguments[1]
         address = arguments[3]
         if not operation & _FUTEX_PRIVATE:  # another process can release it
@@ -140,7 +152,8 @@ def _read_wait(pid: int, thread_id: int, *, has_children: bool) -> tuple[Wait, i
                 clock = time.CLOCK_MONOTONIC
             return "lock", _time_left_ms(pid, address, clock)
         return "lock", None
-    if number == _SYSTEM_CALLS.recvfrom and not has_children and _is_connected_to_itself(pid, arguments[0]):
+
+    if syscall == _SYSTEM_CALLS.recvfrom and not has_children and _is_connected_to_itself(pid, arguments[0]):
         return "lock", None
     return "external", None
 
@@ -149,8 +162,10 @@ def _time_left_ms(pid: int, address: int, clock: int) -> int | None:
     """Return the time until the deadline that is stored at this address of the worker. None if it cannot be read."""
     try:
         with open(f"/proc/{pid}/mem", "rb", buffering=0) as memory:
-            seconds, nanoseconds = map(int, _TIMESPEC.unpack(os.pread(memory.fileno(), _TIMESPEC.size, address)))
-        return max(0, round(1000 * (seconds + nanoseconds / 1e9 - time.clock_gettime(clock))))
+            timespec = os.pread(memory.fileno(), _TIMESPEC.size, address)
+        seconds, nanoseconds = map(int, _TIMESPEC.unpack(timespec))
+        remaining_s = seconds + nanoseconds / 1e9 - time.clock_gettime(clock)
+        return max(0, round(1000 * remaining_s))
     except (OSError, OverflowError, struct.error):
         return None
 
@@ -159,20 +174,23 @@ def _is_connected_to_itself(pid: int, descriptor: int) -> bool:
     """Return whether the process has created both ends of this socket, so that only its own threads can answer."""
     if socket.getdefaulttimeout() is not None:  # a socket object would then make the worker's socket non-blocking
         return False
+
     try:
-        copy = linux.copy_descriptor(pid, descriptor)
+        duplicate_fd = linux.copy_descriptor(pid, descriptor)
     except OSError:
         return False
     try:
-        connection = socket.socket(fileno=copy)
+        connection = socket.socket(fileno=duplicate_fd)
     except OSError:
-        os.close(copy)
+        os.close(duplicate_fd)
         return False
+
     with connection:
         if connection.family != socket.AF_UNIX:
             return False
         credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER_CREDENTIALS.size)
-    return bool(_PEER_CREDENTIALS.unpack(credentials)[0] == pid)
+    peer_pid, _, _ = _PEER_CREDENTIALS.unpack(credentials)
+    return bool(peer_pid == pid)
 
 
 def _descendants(pid: int) -> list[psutil.Process]:

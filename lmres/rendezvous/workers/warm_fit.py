@@ -71,7 +71,9 @@ _INHERITED = ("Umask", "Uid", "Gid", "Groups", "Cap", "NoNewPrivs", "Seccomp", "
 def _inherited() -> tuple[str, ...]:
     """Return what a child inherits from this process, beyond the arguments of ``Popen``."""
     status = Path("/proc/self/status").read_text().splitlines()
-    return str(Path.cwd()), Path("/proc/self/limits").read_text(), *(s for s in status if s.startswith(_INHERITED))
+    inherited_lines = [line for line in status if line.startswith(_INHERITED)]
+    limits = Path("/proc/self/limits").read_text()
+    return (str(Path.cwd()), limits, *inherited_lines)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -124,7 +126,10 @@ def unfit(started: Launch, imports: Imports, launch: Launch) -> str | None:
 def is_from_torchrun(args: Sequence[str]) -> bool:
     """Return whether this is ``PYTHON -u [-m] PROGRAM ...``, as torchrun starts a Python program."""
     python = os.environ.get("PYTHON_EXEC", sys.executable)
-    return len(args) > 2 and tuple(args[:2]) == (python, "-u") and (args[2] == "-m" or not args[2].startswith("-"))
+    if len(args) < 3:
+        return False
+    executable, option, target = args[:3]
+    return executable == python and option == "-u" and (target == "-m" or not target.startswith("-"))
 
 
 def difference(started: Launch, wanted: Launch) -> str | None:
@@ -133,9 +138,9 @@ def difference(started: Launch, wanted: Launch) -> str | None:
         return "the command has changed"
     for name in sorted((started.env.keys() | wanted.env.keys()) - LAUNCH_VARIABLES):
         if started.env.get(name) != wanted.env.get(name):
-            return f"{name} has another value than when the fork server was started"
+            return f"the environment variable {name} has changed since the fork server started"
     if started.inherited != wanted.inherited:
-        return "the agent's process settings (working folder, limits or others) have changed"
+        return "the agent's process settings (such as its working directory or resource limits) have changed"
     return None
 
 
@@ -144,21 +149,27 @@ def read_too_early(imports: Imports, set_by_program: Iterable[str]) -> str | Non
 
     Its value belongs to one worker, or the program sets a value that the fork server has not had.
     """
-    own = {variable_of(entry) for entry in set_by_program if without_value(entry) not in imports.set}
-    early = sorted(imports.by.keys() & {*LAUNCH_VARIABLES, *own, ALL_NAMES})
-    early += sorted(name for name in own if name.startswith(READ_BY_LIBRARIES))
-    return early[0] if early else None
+    program_variables = {variable_of(entry) for entry in set_by_program if without_value(entry) not in imports.set}
+    conflicts = sorted(imports.by.keys() & {*LAUNCH_VARIABLES, *program_variables, ALL_NAMES})
+    conflicts += sorted(name for name in program_variables if name.startswith(READ_BY_LIBRARIES))
+    return conflicts[0] if conflicts else None
 
 
 def _hidden(launch: Launch, tops: Collection[str], imported: Collection[str]) -> str | None:
     """Return why a new worker might import a module from the program's folders instead of the installed one. None: it
     does not. ``imported`` holds the paths of the imported files."""
-    folders = {Path(entry).absolute() for entry in launch.env.get("PYTHONPATH", "").split(os.pathsep)[1:]}
-    if launch.args[2] == "-m":
+    _bootstrap_path, *user_paths = launch.env.get("PYTHONPATH", "").split(os.pathsep)
+    folders = {Path(entry).absolute() for entry in user_paths}
+    target = launch.args[2]
+    if target == "-m":
         folders.add(Path.cwd())
-    else:  # with and without following links
-        script = Path(launch.args[2]).absolute()
-        folders |= {script} if script.is_dir() else {script.parent, script.resolve().parent}
+    else:
+        script = Path(target).absolute()
+        if script.is_dir():
+            folders.add(script)
+        else:  # with and without following links
+            folders |= {script.parent, script.resolve().parent}
+
     for folder in sorted(folders):
         try:
             names = {entry.name.partition(".")[0] for entry in folder.iterdir()}
@@ -166,6 +177,7 @@ def _hidden(launch: Launch, tops: Collection[str], imported: Collection[str]) ->
             continue  # nothing can be imported from it
         except OSError as error:
             return f"cannot list the files of {folder}: {error.strerror}"
+
         for name in sorted(names.intersection(tops)):
             spec = PathFinder.find_spec(name, [str(folder)])
             if spec is not None and spec.has_location and spec.origin not in imported:

@@ -119,9 +119,11 @@ class ForkServer:
         with self._changed:
             known = set(map(without_value, self.learned))
             # Only the first report has the places of its variables. Other values differ between workers or starts.
-            new = [name for name in (map(without_value, names) if known else names) if name not in known]
-            self.learned += tuple(new)
-            return bool(new)
+            if known:
+                names = map(without_value, names)
+            new_names = [name for name in names if name not in known]
+            self.learned += tuple(new_names)
+            return bool(new_names)
 
     def refill(self) -> None:
         """Bring the server up to date, or start it. Call it when training goes on; on a standby, at once."""
@@ -140,7 +142,9 @@ class ForkServer:
     def ready(self) -> bool:
         """Whether workers can be forked now."""
         server = self._server
-        return server is not None and server.imports is not None and (bool(self.learned) or self._preload)
+        if server is None or server.imports is None:
+            return False
+        return bool(self.learned) or self._preload
 
     # -- a launch -----------------------------------------------------------------------------------------------------
 
@@ -151,36 +155,53 @@ class ForkServer:
         environment."""
         if not self._thread.is_alive() or self._closing:
             return None
+
         try:
             launch = Launch(args=tuple(args), env=dict(env))
             server = self._await_server(launch, place)
             imports = server.imports if server is not None else None
+            reason: str | None
             if not self.learned and not self._preload:
-                reason: str | None = "no worker has reported yet what the program sets in its environment"
+                reason = "no worker has reported yet which environment variables the program sets"
             elif server is None or imports is None:
                 reason = "no warm workers are ready"
-            elif (reason := unfit(server.launch, imports, launch) or server.why_not_waiting()) is None:
-                pipe = WorkerPipe()
-                descriptors = (*pipe.worker_fds, _descriptor(stdout, 1), _descriptor(stderr, 2))
-                try:
-                    child = server.fork({**env, TOKEN_VARIABLE: self._token}, descriptors)
-                except OSError as error:
-                    pipe.close()
-                    self._log_change("launch", f"a worker starts cold: the fork server did not fork it: {error}")
-                    return None
-                pipe.handed_over()
-                return child, pipe
+            else:
+                reason = unfit(server.launch, imports, launch) or server.why_not_waiting()
+                if reason is None:
+                    return self._fork_from(server, env, stdout, stderr)
+
             if place.generation > 1 or self._preload:  # without preload, the first workers always start cold
-                self._log_change("launch", f"a worker starts cold: {reason}")
+                self._log_cold_start(reason)
         except Exception:
-            log.exception("the fork server failed; the worker starts cold")
+            log.exception("the fork server failed; the worker starts cold (without preloaded imports)")
         return None
+
+    def _fork_from(
+        self, server: ForkProcess, env: Mapping[str, str], stdout: Stream, stderr: Stream
+    ) -> tuple[Child, WorkerPipe] | None:
+        """Fork a worker from a server that is ready. Return None if the fork failed."""
+        pipe = WorkerPipe()
+        descriptors = (*pipe.worker_fds, _descriptor(stdout, 1), _descriptor(stderr, 2))
+        try:
+            child = server.fork({**env, TOKEN_VARIABLE: self._token}, descriptors)
+        except OSError as error:
+            pipe.close()
+            self._log_cold_start(f"the fork server failed to fork it: {error}")
+            return None
+
+        pipe.handed_over()
+        return child, pipe
+
+    def _log_cold_start(self, reason: str) -> None:
+        self._log_change("launch", f"a worker starts cold (without preloaded imports): {reason}")
 
     def _await_server(self, launch: Launch, place: WorkerPlace) -> ForkProcess | None:
         with self._changed:
             expected = self._launch
-            if self._preload and place.generation <= 1 and expected and difference(expected, launch) is None:
+            is_preloading = self._preload and place.generation <= 1
+            if is_preloading and expected is not None and difference(expected, launch) is None:
                 self._changed.wait_for(lambda: not self._wanted or self._closing, PRELOAD_S)
+
             if place.local_rank == 0 or self._launch is None:
                 self._launch = launch
             self._interrupt()
@@ -207,7 +228,8 @@ class ForkServer:
                 while self._wanted and not self._closing:
                     self._prepare()
         except Exception:
-            log.exception("the fork server failed; workers start cold from now on")
+            log.exception("the fork server failed; workers start cold (without preloaded imports) from now on")
+
         self._closing = True
         self._want(False)
         self._drop()
@@ -219,42 +241,70 @@ class ForkServer:
         if launch is None or self._is_hopeless:
             self._want(False)
             return
+
         if server is not None and server.imports is not None:
-            reason = unfit(server.launch, server.imports, launch) or (self._conflict(server.imports) or ("", None))[1]
-            if reason is not None or self._lacks_values(server, server.imports):
-                log.debug("fork server %s is replaced: %s", server.child.pid, reason or "the program sets variables")
+            reason = self._stale_reason(server, server.imports, launch)
+            if reason is not None:
+                log.debug("replacing fork server %s: %s", server.child.pid, reason)
                 self._drop()
-        server = self._server or self._spawn(launch)
+
+        server = self._server
+        if server is None:
+            server = self._spawn(launch)
         if server is None:
             return
+
         with self._changed:
-            known = {*server.names, *(name[1:] for name in self.learned if name.startswith(LATE))}
-            if self._keeps_first_guess or not self.learned:
-                names = (*self.learned, *FIRST_GUESS)
-            else:
-                names = self.learned
-            missing = [name for name in names if name not in known and self._may_import(name)]
-            must_import = missing and self._wanted
+            missing = self._missing_imports(server)
+            must_import = bool(missing) and self._wanted
             if must_import:
                 server.imports = None  # a launch does not wait for more imports
             else:
                 self._want(False)
+
         if must_import:
             self._import(server, missing)
         elif server.imports is None:  # a launch has begun before the imports
             self._drop()
+
+    def _stale_reason(self, server: ForkProcess, imports: Imports, launch: Launch) -> str | None:
+        """Return why the server must be replaced, or None if it can still serve this launch."""
+        reason = unfit(server.launch, imports, launch)
+        if reason is not None:
+            return reason
+
+        conflict = self._conflict(imports)
+        if conflict is not None:
+            _, reason = conflict
+            return reason
+
+        if self._lacks_values(server, imports):
+            return "the program sets environment variables that were unknown during the imports"
+        return None
+
+    def _missing_imports(self, server: ForkProcess) -> list[str]:
+        """Return the entries that the server has yet to import. The caller holds the lock."""
+        late_imports = {name[1:] for name in self.learned if name.startswith(LATE)}
+        skipped = {*server.names, *late_imports}
+
+        names = self.learned
+        if self._keeps_first_guess or not self.learned:
+            names += FIRST_GUESS
+        return [name for name in names if name not in skipped and self._may_import(name)]
 
     def _spawn(self, launch: Launch) -> ForkProcess | None:
         reason = self._refusal(launch)
         if reason is not None:
             self._give_up(reason, for_good=False)
             return None
+
         self._tries_left -= 1
         try:
             server = start_server(launch, token_length=len(self._token))
         except OSError as error:
-            self._give_up(f"cannot start a process: {error}", for_good=True)
+            self._give_up(f"failed to start the fork server: {error}", for_good=True)
             return None
+
         self._server = server
         self._guardian.register(server.child.pid)
         return server
@@ -262,25 +312,26 @@ class ForkServer:
     def _import(self, server: ForkProcess, names: list[str]) -> None:
         """Let the server import modules, and accept it if it still fits the expected launch."""
         try:
-            answer = server.import_modules(names)
+            reply = server.import_modules(names)
         except OSError:  # it has died, or a launch has interrupted it
             self._drop()
             return
+
         launch = self._launch
         assert launch is not None
-        if isinstance(answer, UnfitImport):
-            self._skip(answer.name, answer.reason)
-        elif answer.pid != server.child.pid:
-            self._give_up("the interpreter is started through another process", for_good=True)
-        elif self._lacks_values(server, answer):  # the first report has come meanwhile
+        if isinstance(reply, UnfitImport):
+            self._skip(reply.name, reply.reason)
+        elif reply.pid != server.child.pid:
+            self._give_up("the Python interpreter is started through a wrapper process", for_good=True)
+        elif self._lacks_values(server, reply):  # the first report has come meanwhile
             self._tries_left += 1
-        elif (conflict := self._conflict(answer)) is not None:
+        elif (conflict := self._conflict(reply)) is not None:
             self._skip(*conflict)
-        elif (reason := unfit(server.launch, answer, launch)) is not None:
+        elif (reason := unfit(server.launch, reply, launch)) is not None:
             self._give_up(reason, for_good=False)  # a new server would have the same problem
         else:
-            server.imports = answer
-            log.debug("fork server %s is ready, %s modules", server.child.pid, answer.modules)
+            server.imports = reply
+            log.debug("fork server %s is ready, %s modules", server.child.pid, reply.modules)
             return
         self._drop()
 
@@ -291,9 +342,10 @@ class ForkServer:
         if not has_bootstrap(launch.env.get("PYTHONPATH", "")):
             return "lmres is not attached inside the workers"
         if self._tries_left <= 0:
-            return "the fork server ended too often"
+            return "the fork server exited too many times"
         if "torch" in self._excluded:
             return self._excluded["torch"]
+
         available = host_room(held=0, fraction=1.0).available
         if available < MIN_AVAILABLE_BYTES:
             return f"only {available // 1024**2} MiB of memory are available"
@@ -301,16 +353,17 @@ class ForkServer:
 
     def _conflict(self, imports: Imports) -> tuple[str | None, str] | None:
         """Return why a fork would differ from a new worker of this program, with the module to blame if it is known."""
-        own = set(self.learned)
-        variable = read_too_early(imports, (name for name in own if name.startswith(SET)))
+        reported = set(self.learned)
+        variable = read_too_early(imports, (name for name in reported if name.startswith(SET)))
         if variable is not None:
             module = imports.by.get(variable) or None
             reader = f"import {module}" if module is not None else "a compiled library"
-            return module, f"{reader} reads {variable}, which is not known before the program begins"
-        replaced = sorted(top for top in imports.tops if OWN + top in own)
-        if not replaced:
+            return module, f"{reader} reads {variable}, whose value is unknown until the program starts"
+
+        shadowed = sorted(name for name in imports.tops if OWN + name in reported)
+        if not shadowed:
             return None
-        return (None, f"the program has a {replaced[0]} of its own")
+        return None, f"the program has its own module {shadowed[0]}, which shadows the installed one"
 
     def _lacks_values(self, server: ForkProcess, imports: Imports) -> bool:
         """Return whether the server has made its imports before the program's variables were known."""
@@ -318,8 +371,11 @@ class ForkServer:
         return any(without_value(entry) not in imports.set for entry in entries)
 
     def _may_import(self, name: str) -> bool:
-        if name.startswith((SET, OWN, LATE)):
-            return name.startswith(SET)
+        if name.startswith(SET):
+            return True
+        if name.startswith((OWN, LATE)):
+            return False
+
         is_excluded = any(name == excluded or name.startswith(excluded + ".") for excluded in self._excluded)
         return not is_excluded and (name in FIRST_GUESS or not self._keeps_first_guess)
 
@@ -343,15 +399,18 @@ class ForkServer:
             self._changed.notify_all()
 
     def _give_up(self, reason: str, *, for_good: bool) -> None:
-        topic, what = ("stop", "no warm workers") if for_good else ("spawn", "no warm workers for now")
-        self._log_change(topic, f"{what}: {reason}")
+        if for_good:
+            self._log_change("stop", f"no warm workers, so restarts will be slower: {reason}")
+        else:
+            self._log_change("spawn", f"no warm workers for now, so restarts will be slower: {reason}")
         self._is_hopeless = for_good
         self._want(False)
 
     def _drop(self) -> None:
         """End the server, if there is one."""
         with self._changed:
-            server, self._server = self._server, None
+            server = self._server
+            self._server = None
         if server is not None:
             server.kill()
             self._guardian.unregister(server.child.pid)
@@ -402,8 +461,8 @@ class ForkProcess:
         while True:
             try:
                 fields = json.loads(frames.read(self.channel.recv))
-                answer: Imports | UnfitImport = msgspec.convert(fields, Imports | UnfitImport)
-                return answer
+                reply: Imports | UnfitImport = msgspec.convert(fields, Imports | UnfitImport)
+                return reply
             except TimeoutError:
                 continue
             except RecordError as error:
@@ -414,22 +473,24 @@ class ForkProcess:
 
         ``descriptors``: see ``bootstrap.fork_server``.
         """
-        ours, theirs = socket.socketpair()
-        ours.settimeout(_ANSWER_S)
-        with ours, adopting():
+        agent_end, worker_end = socket.socketpair()
+        agent_end.settimeout(_ANSWER_S)
+        with agent_end, adopting():
             try:
-                with theirs:
-                    self._send({"env": env, "agent": os.getpid()}, (*descriptors, theirs.fileno()))
-                answer = ours.recv(4)
+                with worker_end:
+                    self._send({"env": env, "agent": os.getpid()}, (*descriptors, worker_end.fileno()))
+                reply = agent_end.recv(4)
             except TimeoutError:
                 self.abandon()
                 raise
-            if len(answer) < 4:
-                raise OSError("it closed the connection")
-            child = ForkedChild(struct.unpack("!I", answer)[0])
+            if len(reply) < 4:
+                raise OSError("the connection was closed")
+
+            (pid,) = struct.unpack("!I", reply)
+            child = ForkedChild(pid)
             try:
                 take_back(child.pid)
-                ours.sendall(b"+")
+                agent_end.sendall(b"+")
             except OSError:
                 os.kill(child.pid, signal.SIGKILL)
                 child.wait()
@@ -444,9 +505,11 @@ class ForkProcess:
     def why_not_waiting(self) -> str | None:
         """Return why the process cannot take a launch now, for example because it was stopped. None: it can."""
         process = read_process(self.child.pid)
-        if process is not None and process.state in "SR":  # R: it has just become ready and is about to wait
+        if process is None:
+            return "the fork server is not waiting for requests (it exited)"
+        if process.state in "SR":  # R: it has just become ready and is about to wait
             return None
-        return f"the fork server is not waiting (state {process.state if process is not None else 'gone'})"
+        return f"the fork server is not waiting for requests (process state {process.state})"
 
     def kill(self) -> None:
         self.channel.close()
@@ -460,18 +523,19 @@ def start_server(launch: Launch, *, token_length: int) -> ForkProcess:
 
     The token of the workers is not known yet, so ``token_length`` dashes take its place in the environment.
     """
-    ours, theirs = socket.socketpair()
+    agent_end, server_end = socket.socketpair()
     try:
-        ours.settimeout(_ANSWER_S)
-        env = {**launch.env, FD_VARIABLE: str(theirs.fileno()), MARK_VARIABLE: "-" * token_length}
-        child = start_tied(launch.args, env, stdout=None, stderr=None, pass_fds=(theirs.fileno(),))
+        agent_end.settimeout(_ANSWER_S)
+        env = {**launch.env, FD_VARIABLE: str(server_end.fileno()), MARK_VARIABLE: "-" * token_length}
+        child = start_tied(launch.args, env, stdout=None, stderr=None, pass_fds=(server_end.fileno(),))
     except OSError:
-        ours.close()
+        agent_end.close()
         raise
     finally:
-        theirs.close()
+        server_end.close()
+
     set_score(child.pid, FORK_SERVER)
-    return ForkProcess(child=child, channel=ours, launch=launch)
+    return ForkProcess(child=child, channel=agent_end, launch=launch)
 
 
 @contextlib.contextmanager

@@ -15,6 +15,7 @@ when it imports torch, and gets the worker's report channel and progress page. R
 import os
 import signal
 import socket
+import stat
 from pathlib import Path
 
 from lmres.link.environment import LINK_VARIABLE, ONPATH, PTH_VARIABLE
@@ -75,25 +76,31 @@ class AttachedProcess:
         """Return the exit status after its end. ``wrappers``: that of the wrapper, which may name the signal."""
         if self.exit_code is not None:
             return self.exit_code
-        if (wrappers or 0) >= 0:
-            number = (wrappers or 0) - _SIGNALLED
+
+        if wrappers is None:
+            signum = 0
+        elif wrappers >= 0:
+            signum = wrappers - _SIGNALLED
         else:
-            number = -(wrappers or 0)
-        self.is_signal_hidden = not 0 < number < signal.NSIG
+            signum = -wrappers
+
+        self.is_signal_hidden = not 0 < signum < signal.NSIG
         if self.is_signal_hidden:
             return -signal.SIGKILL
-        return -number
+        return -signum
 
     def close(self) -> None:
         self._code = self.exit_code
-        note, self.note = self.note, -1
-        if note >= 0:
-            os.close(note)
+        fd = self.note
+        self.note = -1
+        if fd >= 0:
+            os.close(fd)
 
 
 def command_of(pid: int) -> str:
     """Return the beginning of a process's command line, for messages."""
-    return " ".join(" ".join(_arguments(pid)).split())[:200]
+    command_line = " ".join(_arguments(pid))
+    return " ".join(command_line.split())[:200]
 
 
 def why_not_attachable(members: list[Process], entrance: Entrance) -> str:
@@ -119,13 +126,13 @@ def _ignoring_option(arguments: list[str]) -> str:
     for word in words:
         if not word.startswith("-") or word.startswith("--"):
             break
-        for at, letter in enumerate(word[1:], 2):
+        for chars_read, letter in enumerate(word[1:], 2):
             if letter in "IES":
                 return letter
             if letter in "cm":
                 return ""
             if letter in "WX":  # the rest of the word, or the next one, is its value
-                if at == len(word):
+                if chars_read == len(word):
                     next(words, None)
                 break
     return ""
@@ -142,13 +149,17 @@ def output_readers(pid: int, members: list[Process]) -> set[int]:
     """Return the members through which the output of a process flows, such as ``tee``, without its descendants."""
     readers: set[int] = set()
     writers = [pid]
-    own = with_descendants({pid}, {process.pid: process for process in members})
+    subtree = with_descendants({pid}, {process.pid: process for process in members})
     while writers:
         writer = writers.pop()
-        pipes = {name for number, name, _ in _pipes(writer) if number in ("1", "2")}
+        output_pipes = {name for fd, name, _ in _pipes(writer) if fd in ("1", "2")}
+        if not output_pipes:
+            continue
+
         for process in members:
-            is_new = process.pid not in own and process.pid not in readers
-            if pipes and is_new and any(reads and name in pipes for _, name, reads in _pipes(process.pid)):
+            if process.pid in subtree or process.pid in readers:
+                continue
+            if any(is_read_end and name in output_pipes for _, name, is_read_end in _pipes(process.pid)):
                 readers.add(process.pid)
                 writers.append(process.pid)
     return readers
@@ -160,11 +171,14 @@ def _pipes(pid: int) -> list[tuple[str, str, bool]]:
         links = list(Path(f"/proc/{pid}/fd").iterdir())
     except OSError:
         return []
-    found = []
+
+    pipes = []
     for link in links:
         try:
-            if (name := str(link.readlink())).startswith("pipe:"):
-                found.append((link.name, name, bool(link.lstat().st_mode & 0o400)))
+            name = str(link.readlink())
+            if name.startswith("pipe:"):
+                is_read_end = bool(link.lstat().st_mode & stat.S_IRUSR)
+                pipes.append((link.name, name, is_read_end))
         except OSError:  # it was closed meanwhile
             continue
-    return found
+    return pipes
