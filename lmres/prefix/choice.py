@@ -44,8 +44,10 @@ class Rendezvous:
 
 def applicable(job: Job, command: LaunchCommand) -> Job:
     """Ignore ``WORLD_SIZE`` and ``RANK`` if the command names its nodes. Scripts use them with several meanings."""
-    if job.scheduler == RANK_VARIABLES and command.nodes is not None and command.nodes[1] not in (1, job.count):
-        return Job()
+    if job.scheduler == RANK_VARIABLES and command.nodes is not None:
+        _, max_nodes = command.nodes
+        if max_nodes not in (1, job.count):
+            return Job()
     return job
 
 
@@ -53,34 +55,40 @@ def choose(request: Request, command: LaunchCommand, job: Job) -> Rendezvous:
     """Return the rendezvous, without its secret and before the ledger is consulted. Raises ConfigError."""
     if command.nodes is None and job.tasks_per_host > 1:
         command = replace(command, nodes=(1, 1))
+
     conf = _user_conf(request, command)
     policy = load_policy(policy_file(_policy_path(conf)))
-    folder = conf.get("checkpoints") or policy.checkpoint.durable.directory
-    if folder:
-        folder = directory(folder, what="the checkpoint directory")
+    checkpoint_dir = conf.get("checkpoints") or policy.checkpoint.durable.directory
+    if checkpoint_dir:
+        checkpoint_dir = directory(checkpoint_dir, what="the checkpoint directory")
+
     size = choose_size(command, job, request.standbys, policy)
     endpoint = choose_endpoint(command, job, size.total)
     run_id = explicit_id(request, command)
-    added = _store_conf(command, job, size, endpoint)
-    added["restarts_without_state"] = str(command.restarts)
+
+    derived_conf = _store_conf(command, job, size, endpoint)
+    derived_conf["restarts_without_state"] = str(command.restarts)
     if size.elastic_min is not None:
-        added["elastic_min_nodes"] = str(size.elastic_min)
-        added["elastic_standbys"] = str(request.standbys)
-    if folder and not run_id:
-        added["check_identity"] = "true"
+        derived_conf["elastic_min_nodes"] = str(size.elastic_min)
+        derived_conf["elastic_standbys"] = str(request.standbys)
+    if checkpoint_dir and not run_id:
+        derived_conf["check_identity"] = "true"
     if command.nodes is None and size.total > 1 and not (request.is_worker and run_id):
-        added["same_command"] = "true"
+        derived_conf["same_command"] = "true"
+
     node_rank = command.node_rank
-    if not node_rank and size.total > 1 and job.count > 1 and job.index.isdecimal() and not command.endpoint:
+    has_task_index = job.count > 1 and job.index.isdecimal()
+    if not node_rank and size.total > 1 and has_task_index and not command.endpoint:
         node_rank = int(job.index)
+
     return Rendezvous(
         size=size,
         endpoint=endpoint,
-        run_id=run_id or derived_id(command, job, size.total, folder),
-        conf=conf | {key: value for key, value in added.items() if key not in conf},
+        run_id=run_id or derived_id(command, job, size.total, checkpoint_dir),
+        conf=conf | {key: value for key, value in derived_conf.items() if key not in conf},
         restarts=command.restarts or RESTARTS,
         node_rank=node_rank,
-        directory=folder,
+        directory=checkpoint_dir,
     )
 
 
@@ -101,20 +109,25 @@ def _user_conf(request: Request, command: LaunchCommand) -> dict[str, str]:
 
 def _store_conf(command: LaunchCommand, job: Job, size: GroupSize, endpoint: str) -> dict[str, str]:
     conf = {}
-    has_own_etcd = command.backend.startswith("etcd") or command.conf.get("store_type") == "etcd"
-    if ";" in endpoint or has_own_etcd:
+    requests_etcd = command.backend.startswith("etcd") or command.conf.get("store_type") == "etcd"
+    if ";" in endpoint or requests_etcd:
         conf["store_type"] = "etcd"
     elif command.is_master:
         conf["is_host"] = "true"
-    if size.total > 1 and (node_id := choose_node_id(command, job, endpoint)):
-        conf["node_id"] = node_id
+
+    if size.total > 1:
+        node_id = choose_node_id(command, job, endpoint)
+        if node_id:
+            conf["node_id"] = node_id
     if command.backend == BACKEND:
         return conf
+
     if not command.endpoint and size.total > 1:
         conf["master_port"] = str(job.port)
-    elif command.port is not None and not has_own_etcd:
+    elif command.port is not None and not requests_etcd:
         conf["master_port"] = str(command.port)
-    is_shared_service = has_own_etcd or ";" in command.endpoint
+
+    is_shared_service = requests_etcd or ";" in command.endpoint
     if command.run_id or not is_shared_service:  # else unrelated jobs could not be told apart
         conf["launch_group"] = hashlib.sha256(os.fsencode(command.run_id)).hexdigest()[:8]
     return conf
@@ -127,7 +140,9 @@ def _policy_path(conf: Mapping[str, str]) -> str:
 def with_secret(chosen: Rendezvous, job: Job, *, create: bool) -> Rendezvous:
     """Add a secret, if all hosts can read one file. Without ``create`` the file is only named."""
     path = _place_of_secret(chosen, job)
-    if path is None or (create and not share_secret(path)):
+    if path is None:
+        return chosen
+    if create and not share_secret(path):
         return chosen
     return replace(chosen, conf={**chosen.conf, "secret_file": escaped(str(path))})
 
@@ -135,25 +150,31 @@ def with_secret(chosen: Rendezvous, job: Job, *, create: bool) -> Rendezvous:
 def _place_of_secret(chosen: Rendezvous, job: Job) -> Path | None:
     if chosen.size.total == 1 or "secret_file" in chosen.conf:
         return None
+
     name = f".lmres-secret-{os.geteuid()}"
     if chosen.directory and not is_url(chosen.directory):
         return Path(chosen.directory, name)
+
     home = Path.home().resolve()
-    mounts = sorted((m.mountpoint, m.fstype) for m in psutil.disk_partitions(True) if home.is_relative_to(m.mountpoint))
-    if job.scheduler == "Slurm" and mounts and mounts[-1][1] in SHARED_FILE_SYSTEMS:
-        return home / name
+    partitions = psutil.disk_partitions(True)
+    home_mounts = [(mount.mountpoint, mount.fstype) for mount in partitions if home.is_relative_to(mount.mountpoint)]
+    if job.scheduler == "Slurm" and home_mounts:
+        _, file_system = max(home_mounts)  # the innermost mount
+        if file_system in SHARED_FILE_SYSTEMS:
+            return home / name
     return None
 
 
 def share_secret(path: Path) -> bool:
     """Make the secret unless another host was first. Return whether this file system can keep one."""
-    draft = path.with_name(f"{path.name}.{uuid.uuid4().hex}")
+    temp_path = path.with_name(f"{path.name}.{uuid.uuid4().hex}")
     with contextlib.suppress(OSError, ConfigError):  # it may be there all the same
         path.parent.mkdir(parents=True, exist_ok=True)
-        make_secret(draft)
-        os.link(draft, path)  # the other hosts see it whole, or not at all
+        make_secret(temp_path)
+        os.link(temp_path, path)  # the other hosts see it whole, or not at all
     with contextlib.suppress(OSError):
-        draft.unlink()
+        temp_path.unlink()
+
     try:
         return read_secret(str(path)) is not None
     except ConfigError:  # the agent warns of a run without a secret
@@ -167,6 +188,7 @@ def described(chosen: Rendezvous, job: Job, workers: int) -> str:
     name = f"run {chosen.run_id}"
     if job.scheduler:
         name += f" of {job.scheduler}"
+
     hosts = f"{counted(size.training, 'host')} with {counted(workers, 'worker')}"
     if size.training > 1:
         hosts += " each"
@@ -174,9 +196,11 @@ def described(chosen: Rendezvous, job: Job, workers: int) -> str:
     if size.elastic_min is not None:
         hosts += f" (elastic, at least {size.elastic_min})"
         standbys = int(conf["elastic_standbys"])
+
     restarts = counted(chosen.restarts, "restart")
     if conf["restarts_without_state"] == "0":
         restarts += " from a saved state"
+
     parts = (
         name,
         hosts,
@@ -188,10 +212,13 @@ def described(chosen: Rendezvous, job: Job, workers: int) -> str:
         f"secret {conf['secret_file']}" if "secret_file" in conf else "no secret",
     )
     line = ", ".join(parts)
-    if size.total == 1 < job.count:
+
+    if size.total == 1 and job.count > 1:
         line += f". It trains separately from the {counted(job.count - 1, 'other task')} of this job"
     if _has_only_other_runs(chosen.directory, chosen.run_id):
-        line += ". It begins at step 0. To continue a run that 'lmres checkpoints list' shows there, give its --id"
+        line += (
+            ". It begins at step 0. To continue an earlier run instead, pass its --id (see 'lmres checkpoints list')"
+        )
     return line
 
 

@@ -81,27 +81,35 @@ def read_command(
         endpoint = ""
     has_generated_id = not endpoint and _UUID.fullmatch(config.run_id) is not None
     is_static = config.rdzv_backend == "static"
+
     nodes: tuple[int, int] | None = (config.min_nodes, config.max_nodes)
     rank = config.rdzv_configs.get("rank")
     if args is not None and "accelerate.commands" in sys.modules:  # it always names the machines and their ranks
         rank = args.node_rank
     elif args is not None:
-        is_bare = request.is_worker or has_generated_id or (is_static and not endpoint)
-        if is_bare and not _names_nodes(args, argv):
+        has_default_rendezvous = request.is_worker or has_generated_id or (is_static and not endpoint)
+        if has_default_rendezvous and not _names_nodes(args, argv):
             nodes = None
         rank = node_rank_in(args, argv, os.environ)
         is_fixed_size = config.min_nodes == config.max_nodes
         if rank is None and is_static and is_fixed_size and not args.rdzv_endpoint and not request.is_worker:
             rank = 0  # with --master-addr, the first host often leaves out --node-rank
+
     conf = {key: str(value) for key, value in config.rdzv_configs.items()}
     if conf.get("timeout") == str(TORCH_TIMEOUT_S):
         del conf["timeout"]
+
+    run_id = config.run_id
+    if has_generated_id or run_id == "none":
+        run_id = ""
+
+    _, port = split_endpoint(config.rdzv_endpoint)
     return LaunchCommand(
         nodes=nodes,
         backend=config.rdzv_backend,
         endpoint=endpoint,
-        port=split_endpoint(config.rdzv_endpoint)[1] or None,
-        run_id="" if has_generated_id or config.run_id == "none" else config.run_id,
+        port=port or None,
+        run_id=run_id,
         conf=conf,
         restarts=config.max_restarts,
         node_rank=rank if config.max_nodes > 1 else None,
@@ -111,6 +119,7 @@ def read_command(
 
 
 def _names_nodes(args: argparse.Namespace, argv: Sequence[str]) -> bool:
-    options = argv[: len(argv) - len(args.training_script_args) - 1]
+    script_index = len(argv) - len(args.training_script_args) - 1
+    options = argv[:script_index]
     has_option = any(word.startswith("--nn") for word in options)
     return has_option or args.nnodes != "1:1" or args.standalone or "PET_NNODES" in os.environ

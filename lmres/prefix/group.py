@@ -35,33 +35,37 @@ def choose_size(command: LaunchCommand, job: Job, standbys: int, policy: Policy)
         standbys: The value of ``--standbys``.
         policy: The run's policy.
     """
-    least, most = command.nodes or (job.count, job.count)
-    is_elastic = least < most and command.backend not in (BACKEND, "static")
-    hosts = most
-    if job.count > 1 and (least <= job.count <= most or (standbys and job.count > most)):
+    min_nodes, max_nodes = command.nodes or (job.count, job.count)
+    is_elastic = min_nodes < max_nodes and command.backend not in (BACKEND, "static")
+    hosts = max_nodes
+    job_fits = min_nodes <= job.count <= max_nodes or (standbys and job.count > max_nodes)
+    if job.count > 1 and job_fits:
         hosts = job.count
-    elif least < most and not is_elastic and not standbys and command.node_rank is None:
-        return GroupSize(least, most)  # torch's static rendezvous needs node ranks, so this range was written for lmres
+    elif min_nodes < max_nodes and not is_elastic and not standbys and command.node_rank is None:
+        # torch's static rendezvous needs node ranks, so this range was written for lmres
+        return GroupSize(min_nodes, max_nodes)
+
     if standbys >= hosts:
         raise ConfigError(
-            f"--standbys: found {standbys}, but the job has {counted(hosts, 'host')}, so none would train. Give "
-            "the job more hosts: from the scheduler, or with torchrun's --nnodes"
+            f"--standbys: found {standbys}, but the job has {counted(hosts, 'host')}, so none would train. Reduce "
+            "--standbys, or request more hosts from the scheduler or with torchrun's --nnodes"
         )
     if command.backend == BACKEND and not standbys:
-        return GroupSize(least, most)
+        return GroupSize(min_nodes, max_nodes)
+
     training = hosts - standbys
-    total = max(most, hosts)
+    total = max(max_nodes, hosts)
     if not is_elastic:
         return GroupSize(training, total)
     if policy.mode != "quorum":
-        return GroupSize(training, total, elastic_min=min(least, training))
+        return GroupSize(training, total, elastic_min=min(min_nodes, training))
     if job.count > 1 or standbys:
         return GroupSize(training, total)
     if policy.quorum.world == "dynamic":  # there every node that joins becomes a replica
-        return GroupSize(least, most)
+        return GroupSize(min_nodes, max_nodes)
     raise ConfigError(
-        f"--nnodes={least}:{most} under {command.backend} lets any number of hosts in that range train, but quorum "
-        f"mode needs a fixed world size. Give --nnodes={most}, and --standbys for the hosts that should wait"
+        f"--nnodes={min_nodes}:{max_nodes} with the {command.backend} backend is elastic, but quorum mode needs a "
+        f"fixed world size. Use --nnodes={max_nodes}, and set --standbys to the number of spare hosts"
     )
 
 
@@ -74,6 +78,7 @@ def choose_endpoint(command: LaunchCommand, job: Job, total: int) -> str:
     """Return the endpoint of the store, or those of etcd's members. Raises ConfigError."""
     if ";" in command.endpoint or command.conf.get("store_type") == "file":
         return command.endpoint
+
     host, port = split_endpoint(command.endpoint)
     endpoint = command.endpoint
     if not host or port == 0:
@@ -89,6 +94,7 @@ def choose_endpoint(command: LaunchCommand, job: Job, total: int) -> str:
         endpoint = joined(host, port or DEFAULT_PORT)
     elif host in _ANY_ADDRESS:
         endpoint = joined("127.0.0.1", port or DEFAULT_PORT)
+
     if _can_embed_etcd(command, job, total) and job.has_host(host):
         return ";".join(joined(member, port or job.port) for member in job.hosts[:ETCD_MEMBERS])
     return endpoint
@@ -101,26 +107,28 @@ def _can_embed_etcd(command: LaunchCommand, job: Job, total: int) -> bool:
 
 
 def _no_first_host(job: Job, total: int) -> str:
-    advice = "Give torchrun --rdzv-endpoint=HOST:PORT, or set PET_RDZV_ENDPOINT, the same on every host"
+    advice = "Pass --rdzv-endpoint=HOST:PORT to torchrun, or set PET_RDZV_ENDPOINT, with the same value on every host"
     if job.count > 1:
         advice = (
             f"To train together, set PET_NNODES={total} and PET_RDZV_ENDPOINT=HOST:{DEFAULT_PORT} on all hosts (with "
-            "Open MPI: mpirun -N 1 --bind-to none -x NAME=VALUE). For a separate training on each, set PET_NNODES=1"
+            "Open MPI: mpirun -N 1 --bind-to none -x NAME=VALUE). To train separately on each host, set PET_NNODES=1"
         )
     source = job.scheduler or "a scheduler"
-    return f"the run has {total} hosts, but neither the command nor {source} names the first one. {advice}"
+    return f"the run has {total} hosts, but neither the command nor {source} provides a rendezvous endpoint. {advice}"
 
 
 def choose_node_id(command: LaunchCommand, job: Job, endpoint: str) -> str:
     """Return a name that also differs between the agents of one host, or an empty string if the default does."""
     if job.node and job.count > 1:
         return job.node
+
+    store_host, _ = split_endpoint(endpoint)
     if job.index and job.count > 1:
-        number = job.index
+        suffix = job.index
     elif command.node_rank is not None and command.backend in ("static", BACKEND):
-        number = str(command.node_rank)
-    elif means_loopback(split_endpoint(endpoint)[0]):
-        number = str(os.getpid())
+        suffix = str(command.node_rank)
+    elif means_loopback(store_host):
+        suffix = str(os.getpid())
     else:
         return ""
-    return f"{default_node_id()[-100:]}-{number}"
+    return f"{default_node_id()[-100:]}-{suffix}"

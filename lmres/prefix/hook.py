@@ -30,7 +30,10 @@ _AS_WORKER = "use 'lmres run --alone -- python PROGRAM', or --nproc-per-node=P f
 
 def advice_for(names: Container[str]) -> str:
     """Return how to protect a program that does not use torchrun. ``names``: its modules, or its command's words."""
-    return next((text for name, text in _ADVICE.items() if name in names), _AS_WORKER)
+    for name, advice in _ADVICE.items():
+        if name in names:
+            return advice
+    return _AS_WORKER
 
 
 def install() -> None:
@@ -43,15 +46,19 @@ def install() -> None:
 
 
 def _rewrite_launches(request: Request, api: ModuleType) -> None:
-    torchs = api.launch_agent
+    original_launch_agent = api.launch_agent
 
-    def launch_agent(config: object, entrypoint: object, words: list[object], **more: object) -> object:
-        launch = functools.partial(torchs, config, entrypoint, words, **more)
+    def launch_agent(config: object, entrypoint: object, words: list[object], **kwargs: object) -> object:
+        launch = functools.partial(original_launch_agent, config, entrypoint, words, **kwargs)
         if not isinstance(entrypoint, str):  # lmres does not attach to a function
-            text = "these workers are not protected, because torch starts them as a function. Leave out --run-path"
-            if report(request.socket, "bypass", f"{text}, or give elastic_launch a command") is not None:
+            text = (
+                "these workers are not protected, because torch starts them as a function. Remove --run-path, or pass "
+                "a command to elastic_launch"
+            )
+            if report(request.socket, "bypass", text) is not None:
                 os.environ[_REPORTED] = "1"
             return launch()
+
         from lmres.prefix.rewrite import rewritten
 
         with rewritten(request, config, [entrypoint, *map(str, words)]):
@@ -62,28 +69,31 @@ def _rewrite_launches(request: Request, api: ModuleType) -> None:
 
 def _notice_training(request: Request, module: ModuleType) -> None:
     """No worker has this hook, so a process that makes an optimizer trains without lmres."""
-    torchs = module.Optimizer.__init__
+    original_init = module.Optimizer.__init__
 
-    @functools.wraps(torchs)
-    def first_optimizer(*args: object, **kwargs: object) -> None:
-        if module.Optimizer.__init__ is first_optimizer:
-            module.Optimizer.__init__ = torchs
+    @functools.wraps(original_init)
+    def init_and_warn(*args: object, **kwargs: object) -> None:
+        if module.Optimizer.__init__ is init_and_warn:
+            module.Optimizer.__init__ = original_init
+
         advice = advice_for(sys.modules)
-        text = f"{sys.argv[0]} trains without protection, because torchrun has not started it. To protect it, {advice}"
-        is_reported = _REPORTED in os.environ or report(request.socket, "bypass", text) is not None
-        if not is_reported and os.environ.get("LOCAL_RANK", "0") == "0":
-            say(f"lmres: {text}")
-        torchs(*args, **kwargs)
+        text = f"{sys.argv[0]} trains without protection, because torchrun did not start it. To protect it, {advice}"
+        if _REPORTED not in os.environ:
+            reply = report(request.socket, "bypass", text)
+            if reply is None and os.environ.get("LOCAL_RANK", "0") == "0":
+                say(f"lmres: {text}")
 
-    module.Optimizer.__init__ = first_optimizer
+        original_init(*args, **kwargs)
+
+    module.Optimizer.__init__ = init_and_warn
 
 
 def _use_torchrun_for_one(module: ModuleType) -> None:
     """``accelerate launch`` starts a single process by itself, and kills it 5 s after a signal. Become torchrun."""
-    theirs: Callable[[object], tuple[list[str], dict[str, str]]] = module.prepare_simple_launcher_cmd_env
+    original_prepare: Callable[[object], tuple[list[str], dict[str, str]]] = module.prepare_simple_launcher_cmd_env
 
     def prepare(args: object) -> tuple[list[str], dict[str, str]]:
-        command, env = theirs(args)
+        command, env = original_prepare(args)
         if command[0] == sys.executable and getattr(args, "num_machines", 1) == 1:
             sys.stdout.flush()
             os.execve(sys.executable, torchrun_for(command[1:], "--standalone"), env | {ALONE_VARIABLE: "1"})
@@ -94,18 +104,22 @@ def _use_torchrun_for_one(module: ModuleType) -> None:
 
 def torchrun_for(words: Sequence[str], *options: str) -> list[str]:
     """Return the command that starts ``python WORDS`` as workers. After ``--``, torchrun leaves the words alone."""
-    at = int(words[0] == "-m")
-    return [sys.executable, "-m", "torch.distributed.run", *options, *words[:at], "--", *words[at:]]
+    torchrun = [sys.executable, "-m", "torch.distributed.run", *options]
+    if words[0] == "-m":
+        return [*torchrun, "-m", "--", *words[1:]]
+    return [*torchrun, "--", *words]
 
 
 def _let_agents_save(module: ModuleType) -> None:
     """After Ctrl-C, ``subprocess.run`` kills its child within 0.25 s. An agent ends by itself, when it has saved."""
-    theirs = module.Popen.__init__
+    original_init = module.Popen.__init__
 
-    @functools.wraps(theirs)
-    def start(self: subprocess.Popen[bytes], *args: object, **kwargs: object) -> None:
-        theirs(self, *args, **kwargs)
-        if isinstance(self.args, (list, tuple)) and launcher_in(list(map(str, self.args)))[0]:
-            self._sigint_wait_secs = SAVE_S  # type: ignore[attr-defined]
+    @functools.wraps(original_init)
+    def patched_init(self: subprocess.Popen[bytes], *args: object, **kwargs: object) -> None:
+        original_init(self, *args, **kwargs)
+        if isinstance(self.args, (list, tuple)):
+            launcher, _ = launcher_in(list(map(str, self.args)))
+            if launcher:
+                self._sigint_wait_secs = SAVE_S  # type: ignore[attr-defined]
 
-    module.Popen.__init__ = start
+    module.Popen.__init__ = patched_init

@@ -28,6 +28,7 @@ FOLDER = ".lmres-launches"
 VERSION = 1
 LOCK_S = 120.0
 _MUTEX = 0
+_FIRST_ENTRY_LOCK = 1
 
 
 @dataclass(slots=True)
@@ -42,11 +43,14 @@ def read_trainings(data: bytes, path: Path) -> list[Training]:
         contents = msgspec.json.decode(data or b"{}", type=_Contents)
     except msgspec.DecodeError as error:
         raise ConfigError(
-            f"{path} is damaged ({error}). Remove it, and give --id to continue a run that "
-            "'lmres checkpoints list' shows"
+            f"{path} is damaged ({error}). Delete the file. To continue an earlier run, pass its --id (see "
+            "'lmres checkpoints list')"
         ) from error
+
     if contents.version != VERSION:
-        raise ConfigError(f"{path} has version {contents.version}, expected {VERSION}. Use the lmres that wrote it")
+        raise ConfigError(
+            f"{path} has version {contents.version}, expected {VERSION}. Use the version of lmres that wrote it"
+        )
     return contents.trainings
 
 
@@ -69,25 +73,28 @@ class Ledger:
         ``is_exclusive``: refuse the launch if another command is running a training with exactly its id.
         """
         with self._editing() as trainings:
-            running = {each.run_id for index, each in enumerate(trainings) if each.group and self._is_held(index)}
+            running = {entry.run_id for index, entry in enumerate(trainings) if entry.group and self._is_held(index)}
             if is_exclusive and launch.run_id in running and not launch.has_launched(trainings[0]):
                 raise ConfigError(
-                    f"another job is training with the id {launch.run_id!r} in this checkpoint directory. Give this "
-                    "one another --id, or wait until that job has ended"
+                    f"another job is training with the id {launch.run_id!r} in this checkpoint directory. Use a "
+                    "different --id, or wait for that job to finish"
                 )
+
             training = find_training(launch, trainings, running)
             self._before = copy.deepcopy(training)
             if training is None:
                 training = Training(run_id=new_run_id(launch, trainings), digest=launch.digest, task=launch.task)
                 trainings.append(training)
+
             if training.run_id in running:
                 self._before = None
                 training.per_host += launch.changed_inputs(training)
             else:
                 _start(training, launch)
+
             self._index = trainings.index(training)
             self._launches = training.launches
-            fcntl.lockf(self._fd, fcntl.LOCK_SH | fcntl.LOCK_NB, 1, 1 + self._index)
+            fcntl.lockf(self._fd, fcntl.LOCK_SH | fcntl.LOCK_NB, 1, _FIRST_ENTRY_LOCK + self._index)
             return training.run_id
 
     def end(self, outcome: Outcome | None) -> None:
@@ -95,6 +102,7 @@ class Ledger:
         with self._editing() as trainings:
             if self._index >= len(trainings) or trainings[self._index].launches != self._launches:
                 return  # a faster host has begun the next launch
+
             training = trainings[self._index]
             if outcome is None and self._before is not None:
                 training = self._before
@@ -113,29 +121,32 @@ class Ledger:
     @contextlib.contextmanager
     def _editing(self) -> Iterator[list[Training]]:
         deadline_s = time.monotonic() + LOCK_S
-        pause_s = 0.01
+        backoff_s = 0.01
         while not self._try_lock(_MUTEX):
             if time.monotonic() > deadline_s:
-                raise TimeoutError(f"another process has kept {self.path} locked for {LOCK_S:.0f} s")
-            time.sleep(random.uniform(0, pause_s))
-            pause_s = min(2 * pause_s, 2.0)
+                raise TimeoutError(f"timed out after {LOCK_S:.0f} s waiting for another process to unlock {self.path}")
+            time.sleep(random.uniform(0, backoff_s))
+            backoff_s = min(2 * backoff_s, 2.0)
+
         try:
-            before = os.pread(self._fd, os.fstat(self._fd).st_size, 0)
-            trainings = read_trainings(before, self.path)
+            old_data = os.pread(self._fd, os.fstat(self._fd).st_size, 0)
+            trainings = read_trainings(old_data, self.path)
             yield trainings
-            after = msgspec.json.encode(_Contents(trainings=trainings))
-            if after != before:
+
+            new_data = msgspec.json.encode(_Contents(trainings=trainings))
+            if new_data != old_data:
                 # A rename would drop the locks. With the padding, the file is valid JSON before the truncation too.
-                os.pwrite(self._fd, after.ljust(len(before)), 0)
-                os.ftruncate(self._fd, len(after))
+                os.pwrite(self._fd, new_data.ljust(len(old_data)), 0)
+                os.ftruncate(self._fd, len(new_data))
                 os.fsync(self._fd)
         finally:
             fcntl.lockf(self._fd, fcntl.LOCK_UN, 1, _MUTEX)
 
     def _is_held(self, index: int) -> bool:
-        if not self._try_lock(1 + index):
+        offset = _FIRST_ENTRY_LOCK + index
+        if not self._try_lock(offset):
             return True
-        fcntl.lockf(self._fd, fcntl.LOCK_UN, 1, 1 + index)
+        fcntl.lockf(self._fd, fcntl.LOCK_UN, 1, offset)
         return False
 
     def _try_lock(self, offset: int) -> bool:

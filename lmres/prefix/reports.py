@@ -59,7 +59,7 @@ def peer_pid(connection: socket.socket) -> int:
     """Return the process at the other end. Raises PermissionError if it is another user's."""
     pid, uid = peer(connection)
     if uid != os.geteuid():
-        raise PermissionError(f"the process {pid} belongs to the user {uid}")
+        raise PermissionError(f"process {pid} belongs to another user (uid {uid})")
     return pid
 
 
@@ -83,7 +83,12 @@ def local_runs() -> list[LocalRun]:
         sockets = Path("/proc/net/unix").read_text(errors="replace")
     except OSError:
         return []
-    answers = (report(name, "where") for name in sorted(set(re.findall(f"@({_NAME}[0-9a-f]+)", sockets))))
-    runs = [LocalRun(**json.loads(answer)) for answer in answers if answer]
-    runtime = own_folders()[0]
-    return [run for run in runs if not runtime or run.folders[0] in ("", runtime)]
+
+    supervisors = sorted(set(re.findall(f"@({_NAME}[0-9a-f]+)", sockets)))
+    replies = (report(name, "where") for name in supervisors)
+    runs = [LocalRun(**json.loads(reply)) for reply in replies if reply]
+
+    runtime_dir = own_folders()[0]
+    if not runtime_dir:
+        return runs
+    return [run for run in runs if run.folders[0] in ("", runtime_dir)]

@@ -33,25 +33,26 @@ _RESTORED = (RUN_VARIABLE, PTH_VARIABLE, "PYTHONPATH")
 @contextlib.contextmanager
 def rewritten(request: Request, config: LaunchConfig, program: Sequence[str]) -> Iterator[None]:
     """Rewrite ``config``, and report the launch and its end. Exits with 64 if no rendezvous can be chosen."""
-    before = {name: os.environ[name] for name in _RESTORED if name in os.environ}
+    saved_env = {name: os.environ[name] for name in _RESTORED if name in os.environ}
     report(request.socket, "launch")
     try:
         with contextlib.ExitStack() as stack:
             try:
-                chosen = _prepare(request, config, program, stack)
+                rendezvous = _prepare(request, config, program, stack)
             except LmresError as error:
                 _tell(f"lmres: {error}")
                 raise SystemExit(int(error.exit_code)) from error
-            _apply(chosen, config)
-            conf = {key: value for key, value in chosen.conf.items() if key in STORE_KEYS}
-            run = LocalRun(chosen.endpoint, chosen.run_id, conf, own_folders())
+
+            _apply(rendezvous, config)
+            conf = {key: value for key, value in rendezvous.conf.items() if key in STORE_KEYS}
+            run = LocalRun(rendezvous.endpoint, rendezvous.run_id, conf, own_folders())
             report(request.socket, "run", json.dumps(asdict(run)))
             yield
-    except SystemExit as end:
-        report(request.socket, "exit", str(end.code))
+    except SystemExit as system_exit:
+        report(request.socket, "exit", str(system_exit.code))
         raise
     finally:
-        os.environ.update(before)  # for a later launch in this process
+        os.environ.update(saved_env)  # for a later launch in this process
 
 
 def _tell(text: str) -> None:
@@ -64,19 +65,25 @@ def _prepare(request: Request, config: LaunchConfig, program: Sequence[str], sta
     job = choice.applicable(job_in(os.environ), command)
     if _needs_roll_call(request, command, job) and not _all_launch_alike(request, command, job, config.nproc_per_node):
         command = replace(command, nodes=(1, 1))
-    chosen = _reachable_by_peers(choice.choose(request, command, job), command)
-    chosen = stack.enter_context(Registration(request, command, job, chosen).running())
-    chosen = choice.with_secret(chosen, job, create=True)
-    is_commands_group = not request.is_worker and (command.nodes is not None or chosen.size.total == 1)
-    os.environ[COMMAND_ID_VARIABLE] = config.run_id if is_commands_group and not request.run_id else ""
-    _tell(f"lmres run: {choice.described(chosen, job, config.nproc_per_node)}")
-    return chosen
+
+    rendezvous = _reachable_by_peers(choice.choose(request, command, job), command)
+    rendezvous = stack.enter_context(Registration(request, command, job, rendezvous).running())
+    rendezvous = choice.with_secret(rendezvous, job, create=True)
+
+    is_group_from_command = not request.is_worker and (command.nodes is not None or rendezvous.size.total == 1)
+    if is_group_from_command and not request.run_id:
+        os.environ[COMMAND_ID_VARIABLE] = config.run_id
+    else:
+        os.environ[COMMAND_ID_VARIABLE] = ""
+
+    _tell(f"lmres run: {choice.described(rendezvous, job, config.nproc_per_node)}")
+    return rendezvous
 
 
 def _needs_roll_call(request: Request, command: LaunchCommand, job: Job) -> bool:
     """Return whether only the scheduler suggests a group, for a torchrun that would have trained alone."""
-    is_asked_for = request.is_worker or request.standbys > 0 or command.nodes is not None
-    return not is_asked_for and job.count > 1 and job.tasks_per_host == 1 and bool(job.hosts)
+    is_group_requested = request.is_worker or request.standbys > 0 or command.nodes is not None
+    return not is_group_requested and job.count > 1 and job.tasks_per_host == 1 and bool(job.hosts)
 
 
 def _all_launch_alike(request: Request, command: LaunchCommand, job: Job, workers: int) -> bool:
@@ -84,6 +91,7 @@ def _all_launch_alike(request: Request, command: LaunchCommand, job: Job, worker
         return False
     if job.scheduler == RANK_VARIABLES and job.count == workers and means_loopback(job.hosts[0]):
         return False  # WORLD_SIZE counts the workers of this host
+
     inputs = command_inputs(command)
     del inputs["PWD"]
     settings = [
@@ -94,17 +102,23 @@ def _all_launch_alike(request: Request, command: LaunchCommand, job: Job, worker
         inputs,
         os.path.realpath(command.words[0]),
     ]
-    _tell(f"lmres: the command names no hosts, so it is compared with that of the other hosts of {job.scheduler}")
+
+    _tell(
+        f"lmres: the command has no --nnodes; checking whether the other hosts of this job ({job.scheduler}) run the "
+        "same command"
+    )
     verdict = roll_call.compare_commands(job, command_digest([*command.words, json.dumps(settings)]))
     if verdict == "same":
         return True
     if verdict == "incomplete" and roll_call.is_listening(job.hosts[0], job.port):
         return True  # the others have joined earlier, and this agent was restarted
-    why = "the hosts have different commands or environment variables"
+
     if verdict == "incomplete":
-        why = f"not all hosts have started torchrun within {roll_call.ROLL_CALL_S:.0f} s"
-    advice = f"Give --nnodes=1 to skip this comparison, or --nnodes={job.count} for one group"
-    _tell(f"lmres: {why}, so this host trains alone, as without lmres. {advice}")
+        reason = f"not all hosts started torchrun within {roll_call.ROLL_CALL_S:.0f} s"
+    else:
+        reason = "the hosts have different commands or environment variables"
+    advice = f"Pass --nnodes=1 to skip this check, or --nnodes={job.count} to train as one group"
+    _tell(f"lmres: {reason}, so this host trains alone, as it would without lmres. {advice}")
     report(request.socket, "alone")
     return False
 
@@ -114,11 +128,15 @@ def _reachable_by_peers(chosen: Rendezvous, command: LaunchCommand) -> Rendezvou
     host, port = split_endpoint(chosen.endpoint)
     may_host = command.is_master or command.backend == "c10d"
     is_tcp = chosen.conf.get("store_type", "tcp") == "tcp"
-    if not (may_host and is_tcp and means_loopback(host)) or command.nodes is None or command.nodes[0] == 1:
+    if not (may_host and is_tcp and means_loopback(host)) or command.nodes is None:
         return chosen
+    min_nodes, _ = command.nodes
+    if min_nodes == 1:
+        return chosen
+
     port = port or DEFAULT_PORT
     timeout_s = number(chosen.conf.get("join_timeout", ""), "s") or TORCH_TIMEOUT_S
-    _tell(f"lmres: waiting up to {timeout_s:.0f} s for another of the {command.nodes[0]} nodes, on port {port}")
+    _tell(f"lmres: waiting up to {timeout_s:.0f} s for another of the {min_nodes} nodes to connect to port {port}")
     address = roll_call.address_seen_by_peers(port, timeout_s)
     if address is None or is_loopback(address):
         return chosen
@@ -133,11 +151,13 @@ def _apply(chosen: Rendezvous, config: LaunchConfig) -> None:
     config.run_id = chosen.run_id
     config.rdzv_configs = {"timeout": TORCH_TIMEOUT_S, **chosen.conf}
     config.max_restarts = chosen.restarts
+
     os.environ.pop(RUN_VARIABLE, None)
     hide_bootstrap(os.environ)
     if chosen.node_rank is not None:
         os.environ["PET_NODE_RANK"] = str(chosen.node_rank)  # the agent cannot tell a 0 from torchrun's default
-        if (args := caller_arguments()) is not None:
+        args = caller_arguments()
+        if args is not None:
             args.node_rank = chosen.node_rank
 
 
@@ -147,29 +167,34 @@ def dry_run(request: Request, words: Sequence[str]) -> tuple[str, str]:
 
     parser = run.get_args_parser()
     args = parser.parse_args(words)
-    filled = vars(args) | {"master_port": args.master_port or TORCH_MASTER_PORT}  # as torchrun does before its launch
+    # as torchrun does before its launch
+    effective_args = vars(args) | {"master_port": args.master_port or TORCH_MASTER_PORT}
     if args.standalone:
-        filled |= {"rdzv_backend": "c10d", "rdzv_endpoint": "localhost:0", "rdzv_id": "none"}
-    config, entrypoint, arguments = run.config_from_args(argparse.Namespace(**filled))
+        effective_args |= {"rdzv_backend": "c10d", "rdzv_endpoint": "localhost:0", "rdzv_id": "none"}
+    config, entrypoint, arguments = run.config_from_args(argparse.Namespace(**effective_args))
+
     command = read_command(request, config, [str(entrypoint), *arguments], args, words)
     job = choice.applicable(job_in(os.environ), command)
-    chosen = Registration(request, command, job, choice.choose(request, command, job)).predicted()
-    chosen = choice.with_secret(chosen, job, create=False)
-    line = choice.described(chosen, job, config.nproc_per_node)
+    rendezvous = choice.choose(request, command, job)
+    rendezvous = Registration(request, command, job, rendezvous).predicted()
+    rendezvous = choice.with_secret(rendezvous, job, create=False)
+
+    summary = choice.described(rendezvous, job, config.nproc_per_node)
     if _needs_roll_call(request, command, job):
-        line += ". If the hosts' commands differ, each host trains alone instead"
-    flags = _flags(chosen, args, parser)
+        summary += ". If the hosts' commands differ, each host trains alone instead"
+
+    flags = _flags(rendezvous, args, parser)
     if request.is_worker:
         flags.append("--")  # or torchrun may take an argument of the program for an abbreviation
-    return line, shlex.join(["torchrun", *flags, args.training_script, *args.training_script_args])
+    return summary, shlex.join(["torchrun", *flags, args.training_script, *args.training_script_args])
 
 
 def _flags(chosen: Rendezvous, args: argparse.Namespace, parser: argparse.ArgumentParser) -> list[str]:
-    kept = {name: value for name, value in vars(args).items() if value != parser.get_default(name)}
+    non_default = {name: value for name, value in vars(args).items() if value != parser.get_default(name)}
     options = {
         "nnodes": f"{chosen.size.training}:{chosen.size.total}",
         "nproc_per_node": args.nproc_per_node,
-        **{name: value for name, value in kept.items() if name not in _REPLACED},
+        **{name: value for name, value in non_default.items() if name not in _REPLACED},
         "node_rank": chosen.node_rank,
         "max_restarts": chosen.restarts,
         "rdzv_backend": BACKEND,
@@ -177,6 +202,7 @@ def _flags(chosen: Rendezvous, args: argparse.Namespace, parser: argparse.Argume
         "rdzv_id": chosen.run_id,
         "rdzv_conf": ",".join(f"{key}={value}" for key, value in chosen.conf.items()),
     }
+
     flags = []
     for name, value in options.items():
         flag = f"--{name.replace('_', '-')}"

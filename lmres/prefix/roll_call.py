@@ -31,9 +31,12 @@ def compare_commands(job: Job, digest: str) -> Verdict:
     port = PORTS[job.port % len(PORTS)]
     if job.index != "0":
         return _ask(job, port, digest, deadline_s)
-    listener = bind_endpoint(current_addresses(job.hosts[0]), port, is_public=not means_loopback(job.hosts[0]))
+
+    first_host = job.hosts[0]
+    listener = bind_endpoint(current_addresses(first_host), port, is_public=not means_loopback(first_host))
     if listener is None:
         return "incomplete"
+
     verdicts = queue.SimpleQueue[Verdict]()
     # After the first difference this host starts its training, while the thread still answers slower hosts.
     threading.Thread(target=_serve, args=(listener, job, digest, deadline_s, verdicts), daemon=True).start()
@@ -47,34 +50,37 @@ def _serve(
     listener: socket.socket, job: Job, digest: str, deadline_s: float, verdicts: queue.SimpleQueue[Verdict]
 ) -> None:
     """Answer the hosts' polls until each one has the verdict. No connection stays open, so any number can take part."""
-    heard: set[str] = set()
-    answered: set[str] = set()
+    seen_hosts: set[str] = set()
+    notified_hosts: set[str] = set()
     verdict: Verdict | None = None
     with listener:
         listener.settimeout(_RETRY_S)
-        while len(answered) < job.count - 1 and time.monotonic() < deadline_s + 2 * _MESSAGE_S:
+        while len(notified_hosts) < job.count - 1 and time.monotonic() < deadline_s + 2 * _MESSAGE_S:
             with contextlib.suppress(OSError), listener.accept()[0] as connection:
                 connection.settimeout(_MESSAGE_S)
                 fields = connection.recv(_MESSAGE_BYTES).decode(errors="replace").split(" ", 2)
                 if fields[2:] != [job.name]:
                     continue
-                index, theirs, _ = fields
-                heard.add(index)
-                if verdict is None and time.monotonic() > deadline_s:
-                    verdict = "incomplete"
-                elif verdict is None and theirs != digest:
-                    verdict = "different"
-                    verdicts.put(verdict)
-                elif verdict is None and len(heard) == job.count - 1:
-                    verdict = "same"
+                index, peer_digest, _ = fields
+                seen_hosts.add(index)
+
+                if verdict is None:
+                    if time.monotonic() > deadline_s:
+                        verdict = "incomplete"
+                    elif peer_digest != digest:
+                        verdict = "different"
+                        verdicts.put(verdict)
+                    elif len(seen_hosts) == job.count - 1:
+                        verdict = "same"
+
                 connection.sendall((verdict or "wait").encode())
                 if verdict is not None:
-                    answered.add(index)
+                    notified_hosts.add(index)
     verdicts.put(verdict or "incomplete")
 
 
 def _ask(job: Job, port: int, digest: str, deadline_s: float) -> Verdict:
-    latest_s = deadline_s + ROLL_CALL_S + 2 * _MESSAGE_S
+    extended_deadline_s = deadline_s + ROLL_CALL_S + 2 * _MESSAGE_S
     while time.monotonic() < deadline_s:
         with contextlib.suppress(OSError), socket.create_connection((job.hosts[0], port), _MESSAGE_S) as connection:
             connection.sendall(f"{job.index} {digest} {job.name}".encode())
@@ -86,7 +92,7 @@ def _ask(job: Job, port: int, digest: str, deadline_s: float) -> Verdict:
                 case b"incomplete":
                     break
                 case b"wait":
-                    deadline_s = latest_s  # the first host counts on this one now
+                    deadline_s = extended_deadline_s  # the first host counts on this one now
         time.sleep(_RETRY_S)
     return "incomplete"
 
@@ -109,14 +115,17 @@ def address_seen_by_peers(port: int, timeout_s: float) -> str | None:
     listener = bind_endpoint((), port, is_public=True)
     if listener is None:
         return None
+
     with listener:
         listener.settimeout(timeout_s)
         try:
             connection, _ = listener.accept()
         except TimeoutError:
             raise StoreLost(
-                f"no other node has connected to port {port} within {timeout_s:.0f} s. Start the command on as many "
-                "hosts as --nnodes says, and give the others the name of this one"
+                f"no other node connected to port {port} within {timeout_s:.0f} s. Start the command on as many "
+                "hosts as --nnodes specifies, and use this host's name as the rendezvous endpoint on the others"
             ) from None
+
     with connection:
-        return str(parse_address(connection.getsockname()[0]))
+        local_address = connection.getsockname()[0]
+        return str(parse_address(local_address))

@@ -39,38 +39,43 @@ def derived_id(command: LaunchCommand, job: Job, total: int, directory: str | No
         total: The largest number of nodes.
         directory: The checkpoint directory, if there is one.
     """
-    words = command.words
+    args = command.words
     name = command.run_id
-    least = command.nodes[0] if command.nodes else 1
-    spans_jobs = 0 < job.allocated < least and job.tasks_per_host == 1
+    min_nodes = command.nodes[0] if command.nodes else 1
+    spans_jobs = 0 < job.allocated < min_nodes and job.tasks_per_host == 1
+
     if job.name and not spans_jobs and (not name or name.isdecimal()):
         name = job.name
     elif name and directory:
-        id_of_0_7 = f"{name}-{command_digest(words)}" if name.isdecimal() else name
-        if has_checkpoints(directory, id_of_0_7):
-            return id_of_0_7
+        legacy_id = name  # the id that lmres 0.7 derived
+        if name.isdecimal():
+            legacy_id += f"-{command_digest(args)}"
+        if has_checkpoints(directory, legacy_id):
+            return legacy_id
         if _RANDOM_ID.fullmatch(name):
             name = "" if spans_jobs else job.name
+
     if not name:
-        name = Path(words[0]).name.removesuffix(".py")
+        name = Path(args[0]).name.removesuffix(".py")
         if total == 1:
-            words = [*words, str(Path.cwd())]
-        if total == 1 and not directory:
-            name += f"-{os.getpid()}"
-    if total == 1 < job.count:  # each task has a run of its own
+            args = [*args, str(Path.cwd())]
+            if not directory:
+                name += f"-{os.getpid()}"
+
+    if total == 1 and job.count > 1:  # each task has a run of its own
         name += f"-{job.index}"
     if directory:
-        return f"{name}-{command_digest(words)}"
+        return f"{name}-{command_digest(args)}"
     return name
 
 
 def command_digest(words: Sequence[str]) -> str:
     """Return a digest of these words, and of the YAML and TOML files that they name. It is part of stored ids."""
     digest = hashlib.sha256(os.fsencode("\0".join(words)))
-    for word in words:
-        path = Path(word.rpartition("=")[2])
+    for arg in words:
+        path = Path(_option_value(arg))
         with contextlib.suppress(OSError):  # the word names no file
-            if word.endswith((".yaml", ".yml", ".toml")) and path.is_file():
+            if arg.endswith((".yaml", ".yml", ".toml")) and path.is_file():
                 digest.update(path.read_bytes())
     return digest.hexdigest()[:8]
 
@@ -80,12 +85,19 @@ def command_inputs(command: LaunchCommand) -> dict[str, str]:
 
     This is all that is known of a training's inputs before its setup runs.
     """
-    words = command.words
-    files = [word.rpartition("=")[2] for word in words if word.endswith((".py", ".sh", *CONFIG_SUFFIXES))]
+    args = command.words
+    files = [_option_value(arg) for arg in args if arg.endswith((".py", ".sh", *CONFIG_SUFFIXES))]
     if "-m" in command.program[1:3]:
+        module_parts = args[0].split(".")
         folders = [".", *os.environ.get("PYTHONPATH", "").split(os.pathsep)]
-        files += [str(Path(folder, *words[0].split("."))) + ".py" for folder in folders]
+        files += [f"{Path(folder, *module_parts)}.py" for folder in folders]
     return value_digests(named_variables(files, os.environ) | {"PWD": str(Path.cwd())})
+
+
+def _option_value(argument: str) -> str:
+    """Return the ``VALUE`` of ``NAME=VALUE``, or the whole argument if it has no equals sign."""
+    _, _, value = argument.rpartition("=")
+    return value
 
 
 def has_checkpoints(directory: str, run_id: str) -> bool:

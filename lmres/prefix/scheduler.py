@@ -54,23 +54,32 @@ class Job:
 
     def has_host(self, host: str) -> bool:
         """Return whether this is one of the known hosts, with or without its domain."""
-        short = host.partition(".")[0]
-        if short.isdecimal():
+        short_name = host.partition(".")[0]
+        if short_name.isdecimal():
             return host in self.hosts
-        return any(short == each.partition(".")[0] for each in self.hosts)
+        return any(short_name == known_host.partition(".")[0] for known_host in self.hosts)
 
 
 def job_in(env: Mapping[str, str]) -> Job:
     """Return the job of a process with these variables. Raises ConfigError."""
-    platforms = (_skypilot, _slurm, _kubeflow, _sagemaker, _vertex)  # SkyPilot may run on Slurm
-    job = next(filter(None, (read(env) for read in platforms)), None)
-    return _mpi(env, job or Job()) or job or _rank_variables(env) or Job()
+    for detect in (_skypilot, _slurm, _kubeflow, _sagemaker, _vertex):  # SkyPilot may run on Slurm
+        job = detect(env)
+        if job is not None:
+            return _mpi(env, job) or job
+
+    job = _mpi(env, Job())
+    if job is None:
+        job = _rank_variables(env)
+    return job or Job()
 
 
 def _number(env: Mapping[str, str], *names: str) -> int | None:
     """Return the value of the first of these variables that holds a number."""
-    values = (env.get(name, "").strip() for name in names)
-    return next((int(value) for value in values if re.fullmatch(r"[0-9]{1,9}", value)), None)
+    for name in names:
+        value = env.get(name, "").strip()
+        if re.fullmatch(r"[0-9]{1,9}", value):
+            return int(value)
+    return None
 
 
 def _skypilot(env: Mapping[str, str]) -> Job | None:
@@ -82,24 +91,28 @@ def _skypilot(env: Mapping[str, str]) -> Job | None:
 
 
 def _slurm(env: Mapping[str, str]) -> Job | None:
-    name = env.get("SLURM_JOB_ID", "")
-    if not name.isdecimal():
+    job_id = env.get("SLURM_JOB_ID", "")
+    if not job_id.isdecimal():
         return None
+
     allocation = env.get("SLURM_JOB_NODELIST") or env.get("SLURM_NODELIST")
     restarts = _number(env, "SLURM_RESTART_COUNT")
     job = Job(
         scheduler="Slurm",
-        name=name,
-        port=SLURM_PORTS[int(name) % len(SLURM_PORTS)],
+        name=job_id,
+        port=SLURM_PORTS[int(job_id) % len(SLURM_PORTS)],
         allocated=len(expand(allocation)) if allocation else 0,
-        attempt=f"{name}.{restarts}" if restarts else "",
+        attempt=f"{job_id}.{restarts}" if restarts else "",
     )
     if not _is_task_of_srun(env):
         return job
-    listed = env.get("SLURM_STEP_NODELIST") or allocation
-    hosts = expand(listed) if listed else ()
+
+    node_list = env.get("SLURM_STEP_NODELIST") or allocation
+    hosts = expand(node_list) if node_list else ()
     step = _number(env, "SLURM_STEP_ID") or 0
-    job = replace(job, hosts=hosts, port=SLURM_PORTS[(int(name) + STEP_STRIDE * step) % len(SLURM_PORTS)])
+    port = SLURM_PORTS[(int(job_id) + STEP_STRIDE * step) % len(SLURM_PORTS)]
+    job = replace(job, hosts=hosts, port=port)
+
     tasks_per_host = _slurm_tasks_per_host(env)
     if tasks_per_host == 1:
         index = env.get("SLURM_NODEID") or env.get("SLURM_PROCID", "")
@@ -112,32 +125,39 @@ def _slurm_tasks_per_host(env: Mapping[str, str]) -> int:
     for name in ("SLURM_STEP_TASKS_PER_NODE", "SLURM_TASKS_PER_NODE", "SLURM_NTASKS_PER_NODE"):
         if counts := re.findall(r"(?:^|,)(\d{1,9})", env.get(name, "")):  # such as 8(x2),4
             return max(map(int, counts))
-    return (_number(env, "SLURM_LOCALID") or 0) + 1
+    local_rank = _number(env, "SLURM_LOCALID") or 0
+    return local_rank + 1
 
 
 def _kubeflow(env: Mapping[str, str]) -> Job | None:
-    first = env.get("PET_MASTER_ADDR", "")
-    nodes = env.get("PET_NNODES", "").rpartition(":")[2]
-    pod = re.fullmatch(r"([\w.-]+)-0(\.[\w.-]+)?", first)
-    if pod is None or not nodes.isdecimal():
+    master = env.get("PET_MASTER_ADDR", "")
+    _, _, max_nodes = env.get("PET_NNODES", "").rpartition(":")
+    pod = re.fullmatch(r"([\w.-]+)-0(\.[\w.-]+)?", master)
+    if pod is None or not max_nodes.isdecimal():
         return None
-    hosts: tuple[str, ...] = (first,)
-    if pod[2]:  # Kubeflow Trainer numbers its pods: JOB-node-0-INDEX.JOB. The older operator names only the first one.
-        hosts = tuple(f"{pod[1]}-{index}{pod[2]}" for index in range(min(3, int(nodes))))
-    return Job(scheduler="Kubeflow", name=first, count=int(nodes), hosts=hosts, index=env.get("PET_NODE_RANK", ""))
+
+    prefix, domain = pod.groups()
+    hosts: tuple[str, ...] = (master,)
+    if domain:  # Kubeflow Trainer numbers its pods: JOB-node-0-INDEX.JOB. The older operator names only the first one.
+        hosts = tuple(f"{prefix}-{index}{domain}" for index in range(min(3, int(max_nodes))))
+    return Job(scheduler="Kubeflow", name=master, count=int(max_nodes), hosts=hosts, index=env.get("PET_NODE_RANK", ""))
 
 
 def _sagemaker(env: Mapping[str, str]) -> Job | None:
     if not env.get("SM_HOSTS"):
         return None
+
     try:
         hosts = tuple(map(str, json.loads(env["SM_HOSTS"])))
-        index = hosts.index(env.get("SM_CURRENT_HOST", "")) if len(hosts) > 1 else 0
+        index = 0
+        if len(hosts) > 1:
+            index = hosts.index(env.get("SM_CURRENT_HOST", ""))
     except (ValueError, TypeError) as error:
         expected = "a JSON list of hosts that includes SM_CURRENT_HOST"
         raise ConfigError(
             f"SM_HOSTS: found {shown(env['SM_HOSTS'])}; expected {expected}. Correct or unset it"
         ) from error
+
     port = _number(env, "SM_MASTER_PORT") or SAGEMAKER_PORT
     return Job(scheduler="SageMaker", count=len(hosts) or 1, hosts=hosts, port=port, index=str(index))
 
@@ -146,17 +166,22 @@ def _vertex(env: Mapping[str, str]) -> Job | None:
     """The first two worker pools train. The others are parameter servers and evaluators."""
     if not env.get("CLUSTER_SPEC"):
         return None
+
     try:
         spec = json.loads(env["CLUSTER_SPEC"])
-        pools = ("workerpool0", "chief", "master", "workerpool1", "worker")
-        tasks = {(pool, at): address for pool in pools for at, address in enumerate(spec["cluster"].get(pool, ()))}
-        own = (spec["task"]["type"], spec["task"]["index"])
-        if own not in tasks:
+        addresses = {}
+        for pool in ("workerpool0", "chief", "master", "workerpool1", "worker"):
+            for index_in_pool, address in enumerate(spec["cluster"].get(pool, ())):
+                addresses[pool, index_in_pool] = address
+
+        this_task = (spec["task"]["type"], spec["task"]["index"])
+        if this_task not in addresses:
             return None
-        host, _, port = next(iter(tasks.values())).rpartition(":")
-        return Job(
-            scheduler="Vertex AI", count=len(tasks), hosts=(host,), port=int(port), index=str([*tasks].index(own))
-        )
+
+        tasks = list(addresses)
+        host, _, port = addresses[tasks[0]].rpartition(":")
+        index = tasks.index(this_task)
+        return Job(scheduler="Vertex AI", count=len(tasks), hosts=(host,), port=int(port), index=str(index))
     except (ValueError, TypeError, LookupError, AttributeError) as error:
         expected = "JSON with the keys cluster and task, as Vertex AI sets it. Correct or unset it"
         raise ConfigError(f"CLUSTER_SPEC: found {shown(env['CLUSTER_SPEC'])}; expected {expected}") from error
@@ -169,12 +194,17 @@ def _mpi(env: Mapping[str, str], outer: Job) -> Job | None:
     index = _number(
         env, "OMPI_COMM_WORLD_RANK", "PMI_RANK", "MV2_COMM_WORLD_RANK", "PALS_RANKID", "PMIX_RANK", "PMI_ID"
     )
-    is_of_srun = outer.scheduler == "Slurm" and tasks_per_host is None and "OMPI_COMM_WORLD_SIZE" not in env
-    if is_of_srun or (count is None and tasks_per_host is None and not index):
+
+    is_started_by_srun = outer.scheduler == "Slurm" and tasks_per_host is None and "OMPI_COMM_WORLD_SIZE" not in env
+    has_mpi_variables = count is not None or tasks_per_host is not None or bool(index)
+    if is_started_by_srun or not has_mpi_variables:
         return None
-    job = replace(outer, scheduler="MPI", tasks_per_host=tasks_per_host or 1, index=str(index or 0), hosts=(), node="")
+
+    rank = index or 0
+    job = replace(outer, scheduler="MPI", tasks_per_host=tasks_per_host or 1, index=str(rank), hosts=(), node="")
     if count is None:  # the size is not known, so without a first host this leads to a refusal with advice
-        return replace(job, count=max(job.tasks_per_host, (index or 0) + 1, _hosts_of_pbs(env)))
+        return replace(job, count=max(job.tasks_per_host, rank + 1, _hosts_of_pbs(env)))
+
     job = replace(job, count=count)
     if outer.scheduler == "Slurm" and outer.allocated == count:  # the variables of the step describe MPI's daemons
         hosts = expand(env.get("SLURM_JOB_NODELIST") or env["SLURM_NODELIST"])
@@ -197,18 +227,26 @@ def _rank_variables(env: Mapping[str, str]) -> Job | None:
     index = _number(env, "RANK", "NODE_RANK")
     if count is None or count <= 1 or index is None:
         return None
-    tasks_per_host = _number(env, "LOCAL_WORLD_SIZE") or (_number(env, "LOCAL_RANK") or 0) + 1
-    hosts = _number(env, "AZUREML_NODE_COUNT", "NNODES")
-    if hosts and "LOCAL_RANK" in env:
-        tasks_per_host = max(tasks_per_host, count // hosts)
-    elif hosts:  # a script has computed WORLD_SIZE from it
-        count = hosts
+
+    tasks_per_host = _number(env, "LOCAL_WORLD_SIZE")
+    if not tasks_per_host:
+        local_rank = _number(env, "LOCAL_RANK") or 0
+        tasks_per_host = local_rank + 1
+
+    host_count = _number(env, "AZUREML_NODE_COUNT", "NNODES")
+    if host_count and "LOCAL_RANK" in env:
+        tasks_per_host = max(tasks_per_host, count // host_count)
+    elif host_count:  # a script has computed WORLD_SIZE from it
+        count = host_count
+
     job = Job(scheduler=RANK_VARIABLES, count=count, tasks_per_host=tasks_per_host, index=str(index))
     return _with_master(job, env)
 
 
 def _with_master(job: Job, env: Mapping[str, str]) -> Job:
-    host = env.get("MASTER_ADDR") or env.get("AZ_BATCH_MASTER_NODE", "").partition(":")[0]
+    host = env.get("MASTER_ADDR")
+    if not host:
+        host, _, _ = env.get("AZ_BATCH_MASTER_NODE", "").partition(":")
     if not host:
         return job
     return replace(job, hosts=(host,), port=_number(env, "MASTER_PORT") or DEFAULT_PORT)
@@ -224,17 +262,30 @@ def _is_task_of_srun(env: Mapping[str, str]) -> bool:
 def expand(listed: str) -> tuple[str, ...]:
     """Return the hosts in one of Slurm's lists, such as ``gpu[08-10,12],big``. Raises ConfigError."""
     if not re.fullmatch(rf"{_HOSTS}(?:,{_HOSTS})*", listed):
-        raise ConfigError(f"Slurm's list of nodes: found {shown(listed)}; expected one such as gpu[08-10,12]")
+        raise ConfigError(f"Slurm's list of nodes: found {shown(listed)}; expected a host list such as gpu[08-10,12]")
+
     hosts: list[str] = []
-    for group in re.finditer(_HOSTS, listed):
-        parts = [_numbers(part) if i % 2 else [part] for i, part in enumerate(re.split(_RANGES, group[0]))]
-        hosts += itertools.islice(map("".join, itertools.product(*parts)), MAX_HOSTS - len(hosts))
+    for pattern in re.finditer(_HOSTS, listed):
+        alternatives = []
+        for index, part in enumerate(re.split(_RANGES, pattern.group())):
+            is_in_brackets = index % 2 == 1
+            if is_in_brackets:
+                alternatives.append(_numbers(part))
+            else:
+                alternatives.append([part])
+
+        names = map("".join, itertools.product(*alternatives))
+        hosts += itertools.islice(names, MAX_HOSTS - len(hosts))
     return tuple(hosts)
 
 
 def _numbers(ranges: str) -> list[str]:
-    ends = [(part.partition("-")[0], part.rpartition("-")[2]) for part in ranges.split(",")]
-    return [str(n).zfill(len(first)) for first, last in ends for n in range(int(first), int(last) + 1)[:MAX_HOSTS]]
+    padded_numbers = []
+    for part in ranges.split(","):
+        first, _, last = part.partition("-")
+        numbers = range(int(first), int(last or first) + 1)[:MAX_HOSTS]
+        padded_numbers += [str(number).zfill(len(first)) for number in numbers]
+    return padded_numbers
 
 
 def check_one_task(env: Mapping[str, str]) -> None:
@@ -242,10 +293,11 @@ def check_one_task(env: Mapping[str, str]) -> None:
     job = job_in(env)
     if job.tasks_per_host == 1:
         return
+
     # Open MPI would bind each task, and so all workers of its host, to one core or socket.
     launchers = {"Slurm": "srun --ntasks-per-node=1", "MPI": "mpirun -N 1 --bind-to none"}
     launcher = launchers.get(job.scheduler, "one process per node, with")
     raise ConfigError(
-        f"this job has {job.tasks_per_host} tasks on a host, but lmres run must run once on each, and start the "
-        f"workers itself. Use: {launcher} lmres run --nproc-per-node={job.tasks_per_host} -- python PROGRAM"
+        f"this job has {job.tasks_per_host} tasks on a host, but lmres run must run once per host, because it starts "
+        f"the workers itself. Use: {launcher} lmres run --nproc-per-node={job.tasks_per_host} -- python PROGRAM"
     )

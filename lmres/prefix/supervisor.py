@@ -52,26 +52,40 @@ class Supervisor:
         with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
             listener.bind(f"\0{self._request.socket}")
             listener.listen()
-            child = self._start(command, signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS))
+            previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
+            child = self._start(command, previous_mask)
             threading.Thread(target=self._serve, args=(listener.dup(),), daemon=True).start()
-        advice = f"If the command uses no torchrun, {advice_for(Path(command[0]).name.split('-'))}. {_ELSEWHERE}"
+
+        name_parts = Path(command[0]).name.split("-")
+        advice = f"If the command does not use torchrun, {advice_for(name_parts)}. {_ELSEWHERE}"
         warn_at = time.monotonic() + LAUNCH_S
         while child.poll() is None or any(map(still_alive, self._agents)):
-            heard = signal.sigtimedwait(_SIGNALS, POLL_S)
-            if heard is not None and heard.si_signo != signal.SIGCHLD and heard.si_code <= 0:  # else of the terminal
-                for pid in self._receivers(child, heard.si_signo):
-                    with contextlib.suppress(ProcessLookupError):
-                        os.kill(pid, heard.si_signo)
+            received = signal.sigtimedwait(_SIGNALS, POLL_S)
+            if received is not None:
+                self._forward_signal(child, received)
             if time.monotonic() > warn_at and not self._agents and not self._said:
                 self._warn(f"after {LAUNCH_S:.0f} s torchrun has started no workers on this host. {advice}")
+
         code = child.returncode
         if not self._agents and not self._said and code >= 0:
-            self._warn(f"torchrun has started no workers on this host, so nothing was protected here. {advice}")
+            self._warn(f"torchrun started no workers on this host, so nothing was protected here. {advice}")
         if code == 0:
             self._close_trainings()
+
         if self._agents_code is not None and (code < 0 or code == 1):
             return self._agents_code
-        return code if code >= 0 else 128 - code
+        if code < 0:
+            return 128 - code
+        return code
+
+    def _forward_signal(self, child: subprocess.Popen[bytes], received: signal.struct_siginfo) -> None:
+        """Pass on a signal that another process sent. The terminal's signals reach the command directly."""
+        is_from_kernel = received.si_code > 0
+        if received.si_signo == signal.SIGCHLD or is_from_kernel:
+            return
+        for pid in self._receivers(child, received.si_signo):
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, received.si_signo)
 
     def _receivers(self, child: subprocess.Popen[bytes], number: int) -> set[int]:
         """Return the processes that get a signal. A wrapper that traps SIGUSR1 or SIGUSR2 decides what it means."""
@@ -79,15 +93,17 @@ class Supervisor:
         if child.returncode is not None:
             return agents
         if number in (signal.SIGUSR1, signal.SIGUSR2):
-            caught = int(read_status(child.pid, child.pid).get("SigCgt", "0"), 16)
-            if caught & (1 << (number - 1)):
+            caught_mask = int(read_status(child.pid, child.pid).get("SigCgt", "0"), 16)
+            if caught_mask & (1 << (number - 1)):
                 return {child.pid}
         return agents | {child.pid}
 
     def _close_trainings(self) -> None:
         """If all trainings of the command have finished, let its next run begin new ones."""
-        if any(outcome != "finished" for each in self._outcomes.values() for outcome in each.values()):
-            return
+        for outcomes in self._outcomes.values():
+            if any(outcome != "finished" for outcome in outcomes.values()):
+                return
+
         for path, outcomes in self._outcomes.items():
             try:
                 with contextlib.closing(Ledger(Path(path))) as ledger:
@@ -95,7 +111,7 @@ class Supervisor:
             except FileNotFoundError:
                 continue  # the command has removed its checkpoints
             except (OSError, ConfigError) as error:
-                self._warn(f"the success of this command cannot be recorded in {path}: {error}")
+                self._warn(f"the command succeeded, but recording that in {path} failed: {error}")
 
     def _start(self, command: Sequence[str], mask: set[int | signal.Signals]) -> subprocess.Popen[bytes]:
         env = bootstrap_env({**os.environ, RUN_VARIABLE: self._request.encode(), PTH_VARIABLE: ONPATH})
@@ -103,14 +119,14 @@ class Supervisor:
             env[STORE_VARIABLE] = "1"
         prctl = ctypes.CDLL(None).prctl
 
-        def in_child() -> None:
+        def preexec() -> None:
             prctl(PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
         try:
-            return subprocess.Popen(command, env=env, close_fds=False, preexec_fn=in_child)  # noqa: PLW1509
+            return subprocess.Popen(command, env=env, close_fds=False, preexec_fn=preexec)  # noqa: PLW1509
         except OSError as error:
-            advice = "give a program, such as torchrun, python or bash, and then its arguments"
+            advice = "specify a program, such as torchrun, python or bash, followed by its arguments"
             raise ConfigError(f"the command {command[0]!r} cannot be started: {error.strerror}; {advice}") from error
 
     def _warn(self, text: str) -> None:
@@ -150,10 +166,12 @@ class Supervisor:
                 return "yes"
             case "run" if sender is not None:
                 self._runs[sender] = text
-            case "exit" if text.isdecimal() and int(text):
+            case "exit" if text.isdecimal() and int(text) != 0:
                 self._agents_code = int(text)
             case "bypass":
                 self._warn(text)
             case "where":
-                return next((run for agent, run in reversed(self._runs.items()) if still_alive(agent)), "")
+                for agent, run in reversed(self._runs.items()):
+                    if still_alive(agent):
+                        return run
         return ""

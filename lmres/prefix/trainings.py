@@ -7,7 +7,6 @@
 - Otherwise the launch is a retry of the most similar training. The worker verifies that against its real setup.
 """
 
-import itertools
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Literal
@@ -83,21 +82,26 @@ def find_training(launch: Launch, trainings: Sequence[Training], running: Collec
     for training in trainings:
         if training.run_id in running and set(training.group) & set(launch.group):
             return training
-    candidates = [each for each in trainings if each.run_id not in running and _may_continue(launch, each)]
-    return min(
-        candidates, key=lambda each: (each.digest != launch.digest, len(launch.changed_inputs(each))), default=None
-    )
+
+    def dissimilarity(entry: Training) -> tuple[bool, int]:
+        has_other_command = entry.digest != launch.digest
+        return has_other_command, len(launch.changed_inputs(entry))
+
+    candidates = [entry for entry in trainings if entry.run_id not in running and _may_continue(launch, entry)]
+    return min(candidates, key=dissimilarity, default=None)
 
 
 def _may_continue(launch: Launch, training: Training) -> bool:
     if training.task != launch.task:
         return False
+
     is_same_command = training.digest == launch.digest
     if launch.has_launched(training):
         changed = launch.changed_inputs(training)
         if training.outcome == "unfinished":  # a retry may add or drop a variable, but a sweep changes its value
             changed = [name for name in changed if name in training.inputs and name in launch.inputs]
         return is_same_command and training.outcome != "finished" and not changed
+
     if launch.is_explicit:
         return is_same_command or training.run_id == launch.run_id
     was_requeued = bool(launch.attempt) and launch.attempt != training.attempt
@@ -109,6 +113,11 @@ def new_run_id(launch: Launch, trainings: Sequence[Training]) -> str:
     stem = launch.run_id
     if launch.is_explicit and trainings and trainings[0].digest != launch.digest:
         stem += f"-{launch.digest}"
-    taken = {each.run_id for each in trainings}
-    names = itertools.chain([stem], (f"{stem}-{number}" for number in itertools.count(2)))
-    return next(name for name in names if name not in taken)
+
+    taken = {training.run_id for training in trainings}
+    run_id = stem
+    suffix = 2
+    while run_id in taken:
+        run_id = f"{stem}-{suffix}"
+        suffix += 1
+    return run_id
