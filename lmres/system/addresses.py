@@ -51,19 +51,21 @@ def default_node_id() -> str:
     Both are needed: containers of one image may share the machine id, and carelessly installed hosts the name.
     """
     host = socket.gethostname()
-    given = os.environ.get(MACHINE_ID_VARIABLE)
-    if given:
-        path = Path(os.path.expanduser(given))  # noqa: PTH111 - pathlib raises for an unknown user
-        machine = _first_line(path) if os.path.isfile(path) else ""  # noqa: PTH113
-        if not machine:
+    configured_path = os.environ.get(MACHINE_ID_VARIABLE)
+    if configured_path:
+        path = Path(os.path.expanduser(configured_path))  # noqa: PTH111 - pathlib raises for an unknown user
+        machine_id = _first_line(path) if os.path.isfile(path) else ""  # noqa: PTH113
+        if not machine_id:
             raise ConfigError(
-                f"{MACHINE_ID_VARIABLE}: found {given!r}; allowed: a readable file whose first line identifies this "
-                "machine. Correct the path, or unset the variable"
+                f"{MACHINE_ID_VARIABLE}: found {configured_path!r}; allowed: a readable file whose first line "
+                "identifies this machine. Correct the path, or unset the variable"
             )
     else:
-        machine = next(filter(None, map(_first_line, _MACHINE_IDS)), "")
-    digest = hashlib.sha256(f"{host}\0{machine}".encode(errors="replace")).hexdigest()[:8]
-    name = re.sub(r"[^A-Za-z0-9_-]+", "-", host.split(".", 1)[0]).strip("-") or "node"
+        machine_id = next(filter(None, map(_first_line, _MACHINE_IDS)), "")
+
+    digest = hashlib.sha256(f"{host}\0{machine_id}".encode(errors="replace")).hexdigest()[:8]
+    short_name, _, _ = host.partition(".")
+    name = re.sub(r"[^A-Za-z0-9_-]+", "-", short_name).strip("-") or "node"
     return f"{name[: MAX_NODE_ID_CHARS - 9]}-{digest}"
 
 
@@ -72,9 +74,9 @@ def boot_name() -> str:
     """Return a name for this boot and process namespace, or "" if the system has none. A pid is meaningful only within
     one of them."""
     boot_id = _first_line(Path("/proc/sys/kernel/random/boot_id"))
+    if not boot_id:
+        return ""
     try:
-        if not boot_id:
-            return ""
         return f"{boot_id}/{Path('/proc/self/ns/pid').readlink()}"
     except OSError:
         return ""
@@ -90,20 +92,20 @@ def local_addresses() -> frozenset[str]:
 def parse_address(text: str) -> IpAddress | None:
     """Return the numeric address, or None for a name. The scope is removed, and an IPv4-mapped address becomes IPv4."""
     try:
-        address = ipaddress.ip_address(text.strip("[]").split("%", 1)[0])
+        address = ipaddress.ip_address(_plain(text.strip("[]")))
     except ValueError:
         return None
+
     if isinstance(address, ipaddress.IPv6Address):
-        mapped = address.ipv4_mapped
-    else:
-        mapped = None
-    return mapped or address
+        return address.ipv4_mapped or address
+    return address
 
 
 def system_lookup(name: str) -> tuple[str, ...]:
     """Return the addresses that the system's resolver finds, in its order of preference."""
-    found = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
-    return tuple(dict.fromkeys(_plain(str(entry[4][0])) for entry in found))
+    infos = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
+    addresses = [_plain(str(sockaddr[0])) for *_, sockaddr in infos]
+    return tuple(dict.fromkeys(addresses))
 
 
 def resolve(host: str, *, timeout_s: float) -> tuple[str, ...]:
@@ -117,33 +119,35 @@ def resolve(host: str, *, timeout_s: float) -> tuple[str, ...]:
 
     def log_once(state: tenacity.RetryCallState) -> None:
         if state.attempt_number == SAY_AFTER_TRIES:
-            log.warning("the name %r does not resolve; is it right? Trying for up to %.0f s", host, timeout_s)
+            log.warning(
+                "the host name %r does not resolve; retrying for up to %.0f s. Check its spelling", host, timeout_s
+            )
 
     retrying = tenacity.Retrying(
         before_sleep=log_once,
-        retry=tenacity.retry_if_exception_type(OSError) | tenacity.retry_if_result(lambda found: not found),
+        retry=tenacity.retry_if_exception_type(OSError) | tenacity.retry_if_result(lambda addresses: not addresses),
         wait=tenacity.wait_random_exponential(multiplier=RETRY_FIRST_S, max=RETRY_MAX_S),
         stop=tenacity.stop_before_delay(timeout_s),
     )
     try:
         return retrying(system_lookup, host)
     except UnicodeError as error:  # the codec for international names rejects empty and overlong labels
-        raise ConfigError(f"{host!r} is no host name: {error}; correct it") from error
+        raise ConfigError(f"{host!r} is not a valid host name: {error}; correct it") from error
     except tenacity.RetryError as error:
-        last = error.last_attempt.exception()
+        last_error = error.last_attempt.exception()
         raise StoreUnavailable(
-            f"the name {host!r} did not resolve within {timeout_s:g} s ({last or 'no address'}); correct the "
-            f"name, wait for the cluster's DNS longer (join_timeout), or give a numeric address"
-        ) from last
+            f"the name {host!r} did not resolve within {timeout_s:g} s ({last_error or 'no address'}); correct the "
+            "name, increase join_timeout to wait longer for the cluster's DNS, or use a numeric address"
+        ) from last_error
 
 
 def is_local_endpoint(addresses: Iterable[str], *, override: bool | None) -> bool:
     """Return whether one of the endpoint's addresses belongs to this host. ``override`` (``is_host``) wins if given."""
     if override is not None:
         return override
-    ours = set(map(parse_address, local_addresses())) - {None}
+    host_addresses = set(map(parse_address, local_addresses())) - {None}
     # All of 127.0.0.0/8 is local, although interfaces list only 127.0.0.1.
-    return any(is_loopback(text) or parse_address(text) in ours for text in addresses)
+    return any(is_loopback(text) or parse_address(text) in host_addresses for text in addresses)
 
 
 def is_loopback(text: str) -> bool:
@@ -172,12 +176,17 @@ def gloo_interface(address: str) -> str | None:
     gloo listens at the first address of the host's name, or on loopback if there is none. Other hosts can not reach it
     there if that is a loopback address.
     """
-    named = current_addresses(socket.gethostname())
-    wanted = current_addresses(address)
-    if (named and not is_loopback(named[0])) or all(map(is_loopback, wanted)):
+    hostname_addresses = current_addresses(socket.gethostname())
+    target_addresses = current_addresses(address)
+    if hostname_addresses and not is_loopback(hostname_addresses[0]):
         return None
-    found = (name for name, entries in psutil.net_if_addrs().items() for e in entries if _plain(e.address) in wanted)
-    return next(found, None)
+    if all(map(is_loopback, target_addresses)):
+        return None
+
+    for interface, entries in psutil.net_if_addrs().items():
+        if any(_plain(entry.address) in target_addresses for entry in entries):
+            return interface
+    return None
 
 
 def route_address(family: socket.AddressFamily) -> str | None:
@@ -201,8 +210,10 @@ def free_port(wanted: int = 0) -> int:
     does not choose it for another socket meanwhile.
     """
     with socket.create_server(("127.0.0.1", wanted)) as server, socket.create_connection(server.getsockname()):
-        server.accept()[0].close()  # the end that closes first keeps its port
-        return int(server.getsockname()[1])
+        accepted, _ = server.accept()
+        accepted.close()  # the end that closes first keeps its port
+        _, port = server.getsockname()
+        return int(port)
 
 
 def advertised_address(*, local_addr: str | None, endpoint_host: str, connected_address: str) -> str:
@@ -211,8 +222,11 @@ def advertised_address(*, local_addr: str | None, endpoint_host: str, connected_
     ``local_addr`` is the user's choice, ``connected_address`` the local address of the connection to the store. Raises
     ConfigError if ``local_addr`` can not be used.
     """
-    if local_addr is not None and (chosen := _chosen(local_addr)) is not None:
-        return chosen
+    if local_addr is not None:
+        user_address = _chosen(local_addr)
+        if user_address is not None:
+            return user_address
+
     connected = parse_address(connected_address)
     endpoint = parse_address(endpoint_host)
     if endpoint is not None and endpoint.is_loopback:
@@ -221,14 +235,19 @@ def advertised_address(*, local_addr: str | None, endpoint_host: str, connected_
         if connected is not None and connected.is_loopback:
             return str(connected)
         return "127.0.0.1"
+
     if connected is None:
-        raise ConfigError(f"found {connected_address!r} as this host's address, not a numeric one; give --local-addr")
+        raise ConfigError(
+            f"found {connected_address!r} as this host's address, expected a numeric one; set --local-addr"
+        )
     if not connected.is_loopback:
         return str(connected)
+
     # This is the host of the store, and its own name resolves to 127.0.1.1. Peers need another address of that family.
-    ours = [parse_address(text) for text in local_addresses() if not is_loopback(text)]
-    candidates = [address for address in ours if address is not None and address.version == connected.version]
-    routed = parse_address(route_address(socket.AF_INET if connected.version == 4 else socket.AF_INET6) or "")
+    host_addresses = [parse_address(text) for text in local_addresses() if not is_loopback(text)]
+    candidates = [address for address in host_addresses if address is not None and address.version == connected.version]
+    family = socket.AF_INET if connected.version == 4 else socket.AF_INET6
+    routed = parse_address(route_address(family) or "")
     if routed in candidates:
         return str(routed)
     # A host that has only loopback has no peers on other hosts.
@@ -242,18 +261,20 @@ def _chosen(local_addr: str) -> str | None:
         if address.is_unspecified:
             raise ConfigError(f"--local-addr: found {local_addr!r}; allowed: an address peers can connect to")
         return local_addr.strip("[]")
+
     if is_reverse_name(local_addr):
-        raise ConfigError(f"--local-addr: found {local_addr!r}, a name for reverse lookups; give the address")
+        raise ConfigError(f"--local-addr: found {local_addr!r}, a name for reverse DNS lookups; give a numeric address")
     try:
-        found = system_lookup(local_addr)
+        addresses = system_lookup(local_addr)
     except (OSError, UnicodeError) as error:
         raise ConfigError(
             f"--local-addr: found {local_addr!r}, which does not resolve ({error}); give a numeric "
             f"address of this host, such as one that 'ip -brief address' shows"
         ) from error
-    if not found:
+    if not addresses:
         raise ConfigError(f"--local-addr: found {local_addr!r}, which has no address; give a numeric address")
-    if means_loopback(local_addr) or not is_loopback(found[0]):
+
+    if means_loopback(local_addr) or not is_loopback(addresses[0]):
         return local_addr
     return None
 

@@ -23,31 +23,36 @@ class Secret:
 
     def digest(self, *parts: bytes) -> bytes:
         """Return the keyed digest of these parts."""
-        text = b"".join(len(part).to_bytes(8, "big") + part for part in parts)
-        return hmac.digest(self.key, text, "sha256")
+        message = b"".join(len(part).to_bytes(8, "big") + part for part in parts)
+        return hmac.digest(self.key, message, "sha256")
 
 
 def read_secret(path: str | None) -> Secret | None:
     """Read the secret, None without a path. Raises ConfigError if others could read the file too."""
     if path is None:
         return None
+
     try:
         with open(path, "rb") as file:
             mode = os.fstat(file.fileno()).st_mode
             # Kubernetes gives a Secret to the pod's fsGroup, on a mount on which no mode can be changed.
             if os.fstatvfs(file.fileno()).f_flag & os.ST_RDONLY:
-                allowed = stat.S_IRGRP
+                allowed_bits = stat.S_IRGRP
             else:
-                allowed = 0
+                allowed_bits = 0
             key = file.read(MOST_BYTES + 1).strip()
     except OSError as error:
-        raise ConfigError(f"secret_file: {path} can not be read: {error.strerror or error}") from error
-    if stat.S_IMODE(mode) & 0o077 & ~allowed:
-        raise ConfigError(f"secret_file: {path} has the mode {stat.S_IMODE(mode):04o}; run: chmod 600 {path}")
+        raise ConfigError(f"secret_file: {path} cannot be read: {error.strerror or error}") from error
+
+    permissions = stat.S_IMODE(mode)
+    if permissions & 0o077 & ~allowed_bits:
+        raise ConfigError(
+            f"secret_file: {path} is accessible to other users (mode {permissions:04o}); run: chmod 600 {path}"
+        )
     if not LEAST_BYTES <= len(key) <= MOST_BYTES:
         raise ConfigError(
-            f"secret_file: {path} has {len(key)} bytes, allowed are {LEAST_BYTES} to {MOST_BYTES}; make one with:"
-            " lmres secret FILE"
+            f"secret_file: {path} has {len(key)} bytes, expected {LEAST_BYTES} to {MOST_BYTES};"
+            " create a secret with: lmres secret FILE"
         )
     return Secret(key)
 
@@ -58,4 +63,4 @@ def make_secret(path: Path) -> None:
         with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
             file.write(secrets.token_hex(32) + "\n")
     except OSError as error:
-        raise ConfigError(f"the secret can not be written to {path}: {error.strerror or error}") from error
+        raise ConfigError(f"the secret cannot be written to {path}: {error.strerror or error}") from error

@@ -30,5 +30,6 @@ class Retry:
         if now_ms - self._last_ms >= CALM_MS:
             self.starts = 0
         self._last_ms = now_ms
-        self.due_ms = now_ms + DISTANCES_MS[min(self.starts, len(DISTANCES_MS) - 1)]
+        delay_ms = DISTANCES_MS[min(self.starts, len(DISTANCES_MS) - 1)]
+        self.due_ms = now_ms + delay_ms
         self.starts += 1

@@ -30,32 +30,38 @@ class MemoryGroup:
 def memory_groups(membership: Path = MEMBERSHIP, root: Path = ROOT) -> Iterator[MemoryGroup]:
     """Yield the groups that have a memory limit, from this process's own group upwards."""
     for folder, version in groups("memory", membership, root):
-        limit = number(folder / ("memory.max" if version == 2 else "memory.limit_in_bytes"))
-        used = number(folder / ("memory.current" if version == 2 else "memory.usage_in_bytes"))
+        if version == 2:
+            limit = number(folder / "memory.max")
+            used = number(folder / "memory.current") or 0
+        else:
+            limit = number(folder / "memory.limit_in_bytes")
+            used = number(folder / "memory.usage_in_bytes") or 0
+
         if limit is not None and limit < _NO_LIMIT:
-            found = fields(folder / "memory.stat")
-            cached = found.get("inactive_file", 0) + found.get("active_file", 0)
-            yield MemoryGroup(limit=limit, used=used or 0, cached=min(cached, used or 0))
+            stats = fields(folder / "memory.stat")
+            cached = stats.get("inactive_file", 0) + stats.get("active_file", 0)
+            yield MemoryGroup(limit=limit, used=used, cached=min(cached, used))
 
 
 def quota_wait_us(membership: Path = MEMBERSHIP, root: Path = ROOT) -> int | None:
     """Return the time in microseconds that the CPU quota has stopped this process's groups; the maximum of any."""
-    waits = []
+    throttled_us = []
     for folder, _ in groups("cpu", membership, root):
-        found = fields(folder / "cpu.stat")
-        if "throttled_usec" in found:
-            waits.append(found["throttled_usec"])
-        elif "throttled_time" in found:
-            waits.append(found["throttled_time"] // 1000)
-    return max(waits, default=None)
+        stats = fields(folder / "cpu.stat")
+        if "throttled_usec" in stats:
+            throttled_us.append(stats["throttled_usec"])
+        elif "throttled_time" in stats:
+            throttled_us.append(stats["throttled_time"] // 1000)
+    return max(throttled_us, default=None)
 
 
 def oom_kills(membership: Path = MEMBERSHIP, root: Path = ROOT) -> int | None:
     """Count the processes that the kernel killed for lack of memory, in the nearest group that has this counter."""
     for folder, version in groups("memory", membership, root):
-        found = fields(folder / ("memory.events" if version == 2 else "memory.oom_control"))
-        if "oom_kill" in found:
-            return found["oom_kill"]
+        file_name = "memory.events" if version == 2 else "memory.oom_control"
+        events = fields(folder / file_name)
+        if "oom_kill" in events:
+            return events["oom_kill"]
     return None
 
 
@@ -64,16 +70,18 @@ def limit_hits(membership: Path = MEMBERSHIP, root: Path = ROOT) -> int | None:
 
     A parent's total includes its other children, so only the parent's own events count. Version 1 is less exact.
     """
-    found: list[int] = []
+    hit_counts: list[int] = []
     for folder, version in groups("memory", membership, root):
         if version == 2:
-            events = fields(folder / "memory.events.local") or ({} if found else fields(folder / "memory.events"))
+            events = fields(folder / "memory.events.local")
+            if not events and not hit_counts:
+                events = fields(folder / "memory.events")
             hits = events.get("oom")
         else:
             hits = number(folder / "memory.failcnt")
         if hits is not None:
-            found.append(hits)
-    return sum(found) if found else None
+            hit_counts.append(hits)
+    return sum(hit_counts) if hit_counts else None
 
 
 def groups(controller: str, membership: Path = MEMBERSHIP, root: Path = ROOT) -> Iterator[tuple[Path, int]]:
@@ -91,6 +99,7 @@ def groups(controller: str, membership: Path = MEMBERSHIP, root: Path = ROOT) ->
                 base = root / controllers
         else:
             continue
+
         group = PurePosixPath(path)
         for level in dict.fromkeys((group, *group.parents)):
             yield base / str(level).lstrip("/"), version
@@ -104,8 +113,12 @@ def number(path: Path) -> int | None:
 
 def fields(path: Path) -> dict[str, int]:
     """Read a file with a name and a number in each line."""
-    pairs = (line.split() for line in _text(path).splitlines())
-    return {p[0]: int(p[1]) for p in pairs if len(p) == 2 and p[1].isdecimal()}
+    counters = {}
+    for line in _text(path).splitlines():
+        match line.split():
+            case [name, value] if value.isdecimal():
+                counters[name] = int(value)
+    return counters
 
 
 def _text(path: Path) -> str:

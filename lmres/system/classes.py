@@ -3,10 +3,10 @@
 
 def subclasses(base: type) -> list[type]:
     """Return each class below ``base`` once. No metaclass is asked to hash or compare."""
-    found: dict[int, type] = {}
-    waiting: list[type] = type.__subclasses__(base)
-    for kind in waiting:  # the list grows
-        if id(kind) not in found:
-            found[id(kind)] = kind
-            waiting += type.__subclasses__(kind)
-    return list(found.values())
+    classes_by_id: dict[int, type] = {}
+    pending: list[type] = type.__subclasses__(base)
+    for cls in pending:  # the list grows
+        if id(cls) not in classes_by_id:
+            classes_by_id[id(cls)] = cls
+            pending += type.__subclasses__(cls)
+    return list(classes_by_id.values())

@@ -31,11 +31,11 @@ _PATH_VARIABLE = re.compile(r"(AWS|AZURE|GOOGLE|FSSPEC|SSL)_\w*(FILE|DIR|PATH|BU
 @contextlib.contextmanager
 def signals_blocked() -> Iterator[None]:
     """Block ``JOB_SIGNALS``, so that a process that is started meanwhile does not get one before it ignores them."""
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, JOB_SIGNALS)
+    previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, JOB_SIGNALS)
     try:
         yield
     finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+        signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
 
 
 def start_detached(
@@ -59,9 +59,11 @@ def start_detached(
         roots |= {str(Path(root).absolute()): None for root in sys.path[1:]}  # the first is the folder of the program
     # These folders come last, so that no module in them hides a module of the standard library.
     code = f"import sys; sys.path.extend({[_ROOT, *roots]!r}); from {module} import main; main(sys.argv[1:])"
+
     # The process has another working directory.
     paths = {name: path for name, path in os.environ.items() if _PATH_VARIABLE.fullmatch(name)}
-    absolute = {name: str(Path(path).absolute()) for name, path in paths.items() if os.path.lexists(path)}
+    absolute_paths = {name: str(Path(path).absolute()) for name, path in paths.items() if os.path.lexists(path)}
+
     flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC
     with listener, open(os.open(log_path, flags, 0o600), "ab") as log_file, signals_blocked():
         process = subprocess.Popen(
@@ -70,7 +72,7 @@ def start_detached(
             stdout=log_file,
             stderr=log_file,
             cwd="/",
-            env=os.environ | absolute,
+            env=os.environ | absolute_paths,
             pass_fds=(listener.fileno(),),
             start_new_session=True,
         )
@@ -88,6 +90,7 @@ def begin(listener_fd: int, *, files: int) -> socket.socket:
         signal.signal(signum, signal.SIG_IGN)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, JOB_SIGNALS)  # inherited: a handler set later would never be called
     allow_files(files)
+
     listener = socket.socket(fileno=listener_fd)
     listener.set_inheritable(False)
     listener.setblocking(False)
@@ -99,8 +102,8 @@ def allow_files(files: int) -> None:
     with contextlib.suppress(OSError, ValueError):
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         if soft != resource.RLIM_INFINITY and soft < files:
-            most = files if hard == resource.RLIM_INFINITY else min(files, hard)
-            resource.setrlimit(resource.RLIMIT_NOFILE, (most, hard))
+            new_limit = files if hard == resource.RLIM_INFINITY else min(files, hard)
+            resource.setrlimit(resource.RLIMIT_NOFILE, (new_limit, hard))
 
 
 def trim_log() -> None:

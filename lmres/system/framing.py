@@ -64,5 +64,5 @@ class FrameReader:
             return start
         length = int.from_bytes(self._received[:LENGTH_BYTES], "big")
         if length > self.limit:
-            raise RecordError(f"it sent a frame of {length} bytes, at most {self.limit} are allowed")
+            raise RecordError(f"the peer sent a frame of {length} bytes, but at most {self.limit} are allowed")
         return start + length

@@ -75,7 +75,9 @@ class Handshake:
         self._hello = protocol.preamble + self._nonce
         self._output = b"" if listens else self._hello
         self._received = b""
-        self._proof = self._expected = b""  # known after the other end's hello
+        # both are known after the other end's hello
+        self._proof = b""
+        self._expected = b""
         self.missing = len(self._hello)
         """How many bytes can be read without reading past the handshake."""
 
@@ -84,7 +86,8 @@ class Handshake:
         return not self.missing
 
     def take_output(self) -> bytes:
-        output, self._output = self._output, b""
+        output = self._output
+        self._output = b""
         return output
 
     def feed(self, data: bytes) -> bytes:
@@ -92,14 +95,16 @@ class Handshake:
         if ``data`` is empty, which is the end of the stream."""
         if not data:
             raise ConnectionError("the other end closed the connection during the handshake")
+
         while data and self.missing:
-            piece = data[: self.missing]
+            chunk = data[: self.missing]
             data = data[self.missing :]
-            self._received += piece
+            self._received += chunk
             if not self._expected:
                 self._check_preamble()
-            if len(piece) < self.missing:
-                self.missing -= len(piece)
+
+            if len(chunk) < self.missing:
+                self.missing -= len(chunk)
             elif self._expected:
                 self._read_proof()
             else:
@@ -107,35 +112,47 @@ class Handshake:
         return data
 
     def _read_hello(self) -> None:
-        theirs = self._received[-_FIELD_BYTES:]
+        peer_nonce = self._received[-_FIELD_BYTES:]
         self._received = b""
         if self._listens:
             self._output += self._hello
-        if (self._secret is None) != (theirs == _ZEROS):
-            who = "this process" if self._secret is None else "the other end"
-            raise NotTrusted(f"only one end has a secret: {who} was given no secret_file. {_ADVICE}")
-        self.missing = 0 if self._secret is None else _FIELD_BYTES
-        if self._secret is not None:
-            nonces = (self._nonce, theirs) if self._listens else (theirs, self._nonce)
-            connects, listens = (
-                self._secret.digest(end, self._protocol.preamble, *nonces) for end in (b"connects", b"listens")
-            )
-            self._proof, self._expected = (listens, connects) if self._listens else (connects, listens)
-            if not self._listens:
-                self._output += self._proof
+
+        has_secret = self._secret is not None
+        peer_has_secret = peer_nonce != _ZEROS
+        if has_secret != peer_has_secret:
+            end_without_secret = "the other end" if has_secret else "this process"
+            raise NotTrusted(f"only one end has a secret: {end_without_secret} was given no secret_file. {_ADVICE}")
+        if self._secret is None:
+            self.missing = 0
+            return
+
+        self.missing = _FIELD_BYTES
+        preamble = self._protocol.preamble
+        if self._listens:
+            self._proof = self._secret.digest(b"listens", preamble, self._nonce, peer_nonce)
+            self._expected = self._secret.digest(b"connects", preamble, self._nonce, peer_nonce)
+        else:
+            self._proof = self._secret.digest(b"connects", preamble, peer_nonce, self._nonce)
+            self._expected = self._secret.digest(b"listens", preamble, peer_nonce, self._nonce)
+            self._output += self._proof
 
     def _check_preamble(self) -> None:
         """Refuse a foreign service at its first wrong byte, since it may send no more."""
         protocol = self._protocol
-        magic = self._protocol.magic
-        found = self._received[: len(protocol.preamble)]
-        if protocol.preamble.startswith(found) or (found.startswith(magic) and len(found) < len(protocol.preamble)):
+        magic = protocol.magic
+        peer_preamble = self._received[: len(protocol.preamble)]
+        if protocol.preamble.startswith(peer_preamble):
             return
-        digits = found.removeprefix(magic).removesuffix(b"\r\n\r\n")
-        if not (len(digits) == 3 and digits.isdigit() and found.startswith(magic)):
-            raise ForeignService(
-                f"it {'sends' if self._listens else 'answers'} {self._received!r}, expected {protocol.preamble!r}"
-            )
+        if peer_preamble.startswith(magic) and len(peer_preamble) < len(
+            protocol.preamble
+        ):  # the version is still incomplete
+            return
+
+        digits = peer_preamble.removeprefix(magic).removesuffix(b"\r\n\r\n")
+        if not (len(digits) == 3 and digits.isdigit() and peer_preamble.startswith(magic)):
+            verb = "sent" if self._listens else "replied"
+            raise ForeignService(f"the peer {verb} {self._received!r}, expected {protocol.preamble!r}")
+
         if self._listens:
             self._output += protocol.preamble
         raise NotTrusted(
@@ -144,11 +161,11 @@ class Handshake:
         )
 
     def _read_proof(self) -> None:
-        is_right = hmac.compare_digest(self._received, self._expected)
+        is_valid = hmac.compare_digest(self._received, self._expected)
         if self._listens:
-            self._output += self._proof if is_right else _ZEROS
-        if not is_right:
-            raise NotTrusted(f"the other end has another secret. {_ADVICE}")
+            self._output += self._proof if is_valid else _ZEROS
+        if not is_valid:
+            raise NotTrusted(f"the other end has a different secret. {_ADVICE}")
         self.missing = 0
 
 
@@ -162,8 +179,8 @@ def shake_hands(
 ) -> None:
     """Do the handshake on a blocking socket within ``timeout_s``, also if the bytes arrive one by one. Raises
     NotTrusted, TimeoutError, or another OSError."""
-    before = sock.gettimeout()
-    end_s = time.monotonic() + timeout_s
+    previous_timeout = sock.gettimeout()
+    deadline_s = time.monotonic() + timeout_s
     handshake = Handshake(protocol, secret, listens=listens)
     try:
         while True:
@@ -171,9 +188,11 @@ def shake_hands(
                 sock.sendall(output)
             if handshake.is_done:
                 break
-            if (left_s := end_s - time.monotonic()) <= 0:
+
+            remaining_s = deadline_s - time.monotonic()
+            if remaining_s <= 0:
                 raise TimeoutError
-            sock.settimeout(left_s)
+            sock.settimeout(remaining_s)
             handshake.feed(sock.recv(handshake.missing))
     except TimeoutError:
         raise TimeoutError(f"no handshake within {timeout_s:g} s") from None
@@ -181,4 +200,4 @@ def shake_hands(
         with contextlib.suppress(OSError):  # the refusal says more
             sock.sendall(handshake.take_output())
         raise
-    sock.settimeout(before)
+    sock.settimeout(previous_timeout)

@@ -30,7 +30,9 @@ F_SEAL_GROW = 4
 _MFD_CLOEXEC = 1
 _MFD_ALLOW_SEALING = 2
 _M_MMAP_THRESHOLD = -3
-_PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434  # calls since Linux 5.1 have one number on all of these processors
+# calls since Linux 5.1 have one number on all of these processors
+_PIDFD_SEND_SIGNAL = 424
+_PIDFD_OPEN = 434
 _PIDFD_GETFD = 438
 _TGKILL = {"x86_64": 234, "aarch64": 131, "riscv64": 131, "loongarch64": 131, "ppc64le": 250, "s390x": 241}
 _THREAD_CPU_CLOCK = 6  # CPUCLOCK_PERTHREAD_MASK | CPUCLOCK_SCHED
@@ -42,7 +44,10 @@ _MAX_POLLS = 100
 
 def memfd_create(name: str, *, may_be_sealed: bool = False) -> int:
     """Return the descriptor of a new file in memory. It is closed on exec. Raises OSError."""
-    flags = _MFD_CLOEXEC | (_MFD_ALLOW_SEALING if may_be_sealed else 0)
+    flags = _MFD_CLOEXEC
+    if may_be_sealed:
+        flags |= _MFD_ALLOW_SEALING
+
     if hasattr(os, "memfd_create"):
         return os.memfd_create(name, flags)
     return _call(_MEMFD_CREATE.get(os.uname().machine, -1), os.fsencode(name), flags)
@@ -116,10 +121,15 @@ def _call(number: int, *arguments: int | bytes) -> int:
     import ctypes
 
     if os.uname().machine not in _MEMFD_CREATE:  # the number may mean another call there
-        raise OSError(errno.ENOSYS, f"this Python lacks a system call, and lmres does not know {os.uname().machine}")
+        raise OSError(
+            errno.ENOSYS,
+            f"this Python lacks a system call, and lmres has no fallback for the {os.uname().machine} architecture",
+        )
+
     syscall = ctypes.CDLL(None, use_errno=True).syscall
     syscall.restype = ctypes.c_long
-    result: int = syscall(*(each if isinstance(each, bytes) else ctypes.c_long(each) for each in (number, *arguments)))
+    c_arguments = [argument if isinstance(argument, bytes) else ctypes.c_long(argument) for argument in arguments]
+    result: int = syscall(ctypes.c_long(number), *c_arguments)
     if result < 0:
         code = ctypes.get_errno()
         raise OSError(code, os.strerror(code))

@@ -11,7 +11,8 @@ ANY: Ports = (0, 0)
 
 def listen_on(address: str, ports: Ports, *, backlog: int = 128) -> socket.socket:
     """Return a socket that listens on this address. Raises OSError."""
-    listener = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_STREAM)
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    listener = socket.socket(family, socket.SOCK_STREAM)
     try:
         if listener.family == socket.AF_INET6:
             listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
@@ -40,4 +41,4 @@ def bind_free(sock: socket.socket, address: str, ports: Ports) -> None:
             except OSError as error:
                 if error.errno != errno.EADDRINUSE:
                     raise
-    raise OSError(errno.EADDRINUSE, f"no port from {first} to {last} is free (ports)")
+    raise OSError(errno.EADDRINUSE, f"no port from {first} to {last} is free (set by 'ports' in --rdzv-conf)")

@@ -39,21 +39,24 @@ def say(line: str, descriptor: int = 2, *, level: str = "warning") -> None:
     """Write the line and a line break. It is dropped if the descriptor is closed or stays full. Never raises."""
     if line.startswith(_OURS) and tell_agent(line.removeprefix(_OURS), level):
         return
-    rest = line.encode(errors="backslashreplace") + b"\n"
-    own = None
+
+    unwritten = line.encode(errors="backslashreplace") + b"\n"
+    reopened_fd = None
     try:
         if stat.S_ISFIFO(os.fstat(descriptor).st_mode):
-            own = _open(f"/proc/self/fd/{descriptor}", os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+            reopened_fd = _open(f"/proc/self/fd/{descriptor}", os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC)
     except OSError:
         pass  # it is closed, or the pipe of another user
-    target = descriptor if own is None else own
-    room = select.poll()
+
+    target = descriptor if reopened_fd is None else reopened_fd
+    poller = select.poll()
     try:
-        room.register(target, select.POLLOUT)
-        while rest and room.poll(_SLOW_READER_MS):
-            rest = rest[os.write(target, rest[: select.PIPE_BUF]) :]
+        poller.register(target, select.POLLOUT)
+        while unwritten and poller.poll(_SLOW_READER_MS):
+            written = os.write(target, unwritten[: select.PIPE_BUF])
+            unwritten = unwritten[written:]
     except OSError:
         pass  # there is no other place to say it
     finally:
-        if own is not None:
-            os.close(own)
+        if reopened_fd is not None:
+            os.close(reopened_fd)

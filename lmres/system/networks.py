@@ -16,15 +16,19 @@ def address_in(network: str) -> str | None:
     usable = _usable()
     for entry in map(str.strip, network.split(",")):
         for name, address in usable:
-            if address in ipaddress.ip_network(entry, False) if "/" in entry else _has_name(name, entry):
+            if "/" in entry:
+                matches = address in ipaddress.ip_network(entry, strict=False)
+            else:
+                matches = _has_name(name, entry)
+            if matches:
                 return str(address)
     return None
 
 
 def absence(network: str) -> str:
     """Say that this host lacks the network, and what it has."""
-    found = ", ".join(f"{name} {address}" for name, address in _usable())
-    return f"no interface that is up matches {network} (found: {found:.200})"
+    interfaces = ", ".join(f"{name} {address}" for name, address in _usable())
+    return f"no interface that is up matches {network} (found: {interfaces:.200})"
 
 
 def _has_name(name: str, entry: str) -> bool:
@@ -34,11 +38,19 @@ def _has_name(name: str, entry: str) -> bool:
 def _usable() -> list[tuple[str, IpAddress]]:
     """Return the addresses of the interfaces that are up. A link-local one of IPv6 would need the peer's scope."""
     down = {name for name, state in psutil.net_if_stats().items() if not state.isup}
-    found = [
-        (name, ipaddress.ip_address(each.address.partition("%")[0]))
-        for name, entries in psutil.net_if_addrs().items()
-        for each in entries
-        if name not in down and each.family in (socket.AF_INET, socket.AF_INET6)
-    ]
-    usable = [(name, address) for name, address in found if address.version == 4 or not address.is_link_local]
-    return sorted(usable, key=lambda each: (each[0], each[1].version))
+    entries_by_name = psutil.net_if_addrs()
+
+    usable: list[tuple[str, IpAddress]] = []
+    for name in sorted(entries_by_name.keys() - down):
+        addresses = []
+        for entry in entries_by_name[name]:
+            if entry.family not in (socket.AF_INET, socket.AF_INET6):
+                continue
+            without_scope, _, _ = entry.address.partition("%")
+            address = ipaddress.ip_address(without_scope)
+            if address.version == 4 or not address.is_link_local:
+                addresses.append(address)
+
+        addresses.sort(key=lambda address: address.version)
+        usable += [(name, address) for address in addresses]
+    return usable

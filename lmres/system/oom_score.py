@@ -25,16 +25,21 @@ VITAL = -900
 
 def set_score(pid: int, value: int) -> None:
     """Set the value of another process, if permitted. A more extreme value that the site has set is kept."""
-    own = _read(os.getpid())
+    inherited_score = _read(os.getpid())
+    if value > 0:
+        score = max(inherited_score, value)
+    else:
+        score = min(inherited_score, value)
+
     with contextlib.suppress(OSError):
-        _file(pid).write_text(str(max(own, value) if value > 0 else min(own, value)))
+        _file(pid).write_text(str(score))
 
 
 def take_back(pid: int) -> None:
     """Give the process the same value as this process again. Raises OSError if that is not permitted."""
-    own = _read(os.getpid())
-    if _read(pid) != own:
-        _file(pid).write_text(str(own))
+    inherited_score = _read(os.getpid())
+    if _read(pid) != inherited_score:
+        _file(pid).write_text(str(inherited_score))
 
 
 def _read(pid: int) -> int:

@@ -28,11 +28,13 @@ def failure_of_lmres(error: BaseException) -> LmresError | None:
     """Return what to report instead of this exception. None: it is not ours, or its class says so already."""
     if _is_ours(type(error).__module__):
         return None
+
     cause: BaseException | None = error
     for _ in range(_MAX_CAUSES):  # a framework may have wrapped it
         if cause is None or isinstance(cause, LmresError):
             return cause
-        if (failure := _judge(cause)) is not None:
+        failure = _judge(cause)
+        if failure is not None:
             return failure
         cause = cause.__cause__
     return None
@@ -47,13 +49,16 @@ def failure_of_resume(error: BaseException, step: int, *, is_seeking: bool) -> R
         is_seeking: The setup has ended and the snapshot is not restored yet, so the resume has steered the program.
     """
     if _is_ours(type(error).__module__):
-        what = "it could not return to the beginning of the training loop"
+        reason = "failed to return to the beginning of the training loop"
+        cause = None
     elif is_seeking or SKIPPED_CALL in str(error):
-        what = f"code that it has rerun or steered has raised {type(error).__name__}: {error}"
+        reason = f"program code that was rerun for the resume raised {type(error).__name__}: {error}"
+        cause = error
     else:
         return None
-    failure = ResumeError(f"lmres could not resume at step {step}: {what}")
-    failure.__cause__ = None if _is_ours(type(error).__module__) else error
+
+    failure = ResumeError(f"lmres could not resume at step {step}: {reason}")
+    failure.__cause__ = cause
     return failure
 
 
@@ -61,46 +66,53 @@ def as_own(error: BaseException) -> LmresError:
     """Return what to report for an exception that is known to be ours."""
     if isinstance(error, LmresError):
         return error
-    if lack := lack_of_torch(error):
-        return ConfigError(lack)  # a traceback would add nothing
+    if message := lack_of_torch(error):
+        return ConfigError(message)  # a traceback would add nothing
     failure = InternalError(f"lmres failed, not the program: {error!r}")
     failure.__cause__ = error
     return failure
 
 
 def _judge(error: BaseException) -> LmresError | None:
-    trace = None
+    innermost = None
     entry = error.__traceback__
     while entry is not None:
         if entry.tb_frame.f_code.co_name != "__getattr__":  # for a missing attribute, the frame that has asked counts
-            trace = entry
+            innermost = entry
         entry = entry.tb_next
-    if trace is None or isinstance(error, _NEVER_OURS):
+    if innermost is None or isinstance(error, _NEVER_OURS):
         return None
-    module = trace.tb_frame.f_globals.get("__name__")
+
+    module = innermost.tb_frame.f_globals.get("__name__")
     if is_of_torch(module) and _is_wrong_call_of_ours(error):
         failure = ConfigError(unsupported(f"calls lmres in an unknown way ({error})"))
         failure.__cause__ = error
         return failure
     if not _is_ours(module):
         return None
-    match opcode.opname[trace.tb_frame.f_code.co_code[trace.tb_lasti]]:
+
+    instruction = innermost.tb_frame.f_code.co_code[innermost.tb_lasti]
+    match opcode.opname[instruction]:
         case "CALL_FUNCTION_EX":
-            passes_on = True
+            is_caused_elsewhere = True
         case "RAISE_VARARGS":
-            passes_on = isinstance(error, (ValueError, TypeError)) or is_of_torch(type(error).__module__)
+            is_caused_elsewhere = isinstance(error, (ValueError, TypeError)) or is_of_torch(type(error).__module__)
         case _:
-            passes_on = isinstance(error, RuntimeError)
-    return None if passes_on else as_own(error)
+            is_caused_elsewhere = isinstance(error, RuntimeError)
+    return None if is_caused_elsewhere else as_own(error)
 
 
 def _is_wrong_call_of_ours(error: BaseException) -> bool:
-    call = _WRONG_CALL.match(str(error)) if type(error) is TypeError else None
-    if call is None:
+    if type(error) is not TypeError:
         return False
-    named = [kind for kind in subclasses(object) if kind.__name__ == call[1] and call[2] in vars(kind)]
-    extends_torch = any(is_of_torch(base.__module__) for kind in named for base in kind.__mro__)
-    return extends_torch and all(_is_ours(kind.__module__) for kind in named)
+    match = _WRONG_CALL.match(str(error))
+    if match is None:
+        return False
+
+    class_name, method_name = match.group(1, 2)
+    candidates = [cls for cls in subclasses(object) if cls.__name__ == class_name and method_name in vars(cls)]
+    extends_torch = any(is_of_torch(base.__module__) for cls in candidates for base in cls.__mro__)
+    return extends_torch and all(_is_ours(cls.__module__) for cls in candidates)
 
 
 def _is_ours(module: object) -> bool:

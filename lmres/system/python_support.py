@@ -9,7 +9,10 @@ def problem() -> str:
     """Return a warning if this interpreter is not supported, or an empty string."""
     if sys.implementation.name == "cpython" and sys.version_info[:2] <= NEWEST:
         return ""
+
+    version = sys.version.split()[0]
+    major, minor = NEWEST
     return (
-        f"{sys.implementation.name} {sys.version.split()[0]} is not supported: a resume cannot restore the"
-        f" position in the training loop. Use CPython 3.10 to {NEWEST[0]}.{NEWEST[1]}, or a newer lmres"
+        f"{sys.implementation.name} {version} is not supported: a resume cannot restore the"
+        f" position in the training loop. Use CPython 3.10 to {major}.{minor}, or a newer lmres"
     )

@@ -36,6 +36,9 @@ class Silence:
             gap_ms = max(0, now_ms - self.looked_ms)
             counted_ms = min(gap_ms, 2 * self.turn_ms)
             self.missed_ms += gap_ms - counted_ms
-            self.silent_ms = 0 if gap_ms > max(counted_ms, self.limit_ms) else self.silent_ms + counted_ms
+            if gap_ms > max(counted_ms, self.limit_ms):
+                self.silent_ms = 0
+            else:
+                self.silent_ms += counted_ms
             self.looked_ms += gap_ms
         return self.silent_ms >= self.limit_ms

@@ -46,10 +46,10 @@ class Deadline:
     def must_left_s(self, failure: str) -> float:
         """Return the seconds left. Raises StoreUnavailable if there are none; ``failure`` says what did not happen in
         time."""
-        left = self.left_s()
-        if left <= 0:
+        remaining_s = self.left_s()
+        if remaining_s <= 0:
             raise StoreUnavailable(f"{failure} within {self.timeout_ms} ms")
-        return left
+        return remaining_s
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -60,7 +60,8 @@ class SocketAddress:
     address: tuple[object, ...]
 
     def __str__(self) -> str:
-        return f"{self.address[0]} port {self.address[1]}"
+        host, port = self.address[:2]
+        return f"{host} port {port}"
 
 
 _lookups: dict[tuple[str, int], Future[tuple[SocketAddress, ...]]] = {}
@@ -82,9 +83,9 @@ class Connection:
 
     def local_address(self) -> str | None:
         """Return this host's address on the connection, or None if there is none."""
+        if self._sock is None:
+            return None
         try:
-            if self._sock is None:
-                return None
             return str(self._sock.getsockname()[0])
         except OSError:
             return None
@@ -153,38 +154,42 @@ def lookup(host: str, port: int, deadline: Deadline, cancelled: threading.Event)
         raise StoreUnavailable(f"address {host} cannot be used on this host: {error}") from error
     except ValueError:  # it is a name
         pass
+
     with _lookups_lock:
         if (host, port) not in _lookups:
             _lookups[host, port] = in_thread(partial(_getaddrinfo, host, port, 0))
-        answer = _lookups[host, port]
-    while not cancelled.is_set() and not answer.done():
-        wait([answer], min(deadline.must_left_s(f"name {host!r} was not resolved"), _LOOKUP_POLL_S))
+        future = _lookups[host, port]
+
+    while not cancelled.is_set() and not future.done():
+        remaining_s = deadline.must_left_s(f"name {host!r} was not resolved")
+        wait([future], min(remaining_s, _LOOKUP_POLL_S))
     if cancelled.is_set():
         raise StoreUnavailable(f"the connection was closed during the lookup of name {host!r}")
+
     with _lookups_lock:  # the next call looks the name up again, since it may have another address then
-        if _lookups.get((host, port)) is answer:
+        if _lookups.get((host, port)) is future:
             del _lookups[host, port]
     try:
-        return answer.result()
+        return future.result()
     except (OSError, UnicodeError) as error:
         raise StoreUnavailable(f"name {host!r} cannot be resolved ({error}): check the rendezvous endpoint") from error
 
 
 def in_thread(call: Callable[[], _T]) -> Future[_T]:
     """Start a call to the network that may never return. The process does not wait for it when it ends."""
-    answer: Future[_T] = Future()
+    future: Future[_T] = Future()
 
     def run() -> None:
         try:
-            answer.set_result(call())
+            future.set_result(call())
         except BaseException as error:
-            answer.set_exception(error)
+            future.set_exception(error)
 
     try:
         threading.Thread(target=run, name="lmres-network", daemon=True).start()
     except RuntimeError:  # the interpreter ends
         run()
-    return answer
+    return future
 
 
 def connect_any(
@@ -198,12 +203,12 @@ def connect_any(
     """
     errors: dict[SocketAddress, OSError] = {}
     for index, target in enumerate(targets):
-        left_s = deadline.must_left_s(f"no connection to {target}")
+        remaining_s = deadline.must_left_s(f"no connection to {target}")
         try:
             with contextlib.ExitStack() as on_failure:
                 sock = on_failure.enter_context(socket.socket(target.family, socket.SOCK_STREAM))
                 on_socket(sock)
-                sock.settimeout(left_s / (len(targets) - index))
+                sock.settimeout(remaining_s / (len(targets) - index))
                 sock.connect(target.address)
                 if sock.getsockname() == sock.getpeername():
                     raise ConnectionRefusedError("connected to itself")
@@ -212,29 +217,31 @@ def connect_any(
                 return sock
         except OSError as error:
             errors[target] = error
-    text = "; ".join(f"{target}: {error.strerror or error}" for target, error in errors.items()) or "no address"
-    kinds = set(map(type, errors.values()))
-    if ConnectionRefusedError in kinds and TimeoutError not in kinds:
-        raise StoreRefused(f"no process listens ({text})")
-    raise StoreUnavailable(f"no connection within {deadline.timeout_ms} ms ({text})")
+
+    details = "; ".join(f"{target}: {error.strerror or error}" for target, error in errors.items()) or "no address"
+    error_types = set(map(type, errors.values()))
+    if ConnectionRefusedError in error_types and TimeoutError not in error_types:
+        raise StoreRefused(f"no process is listening ({details})")
+    raise StoreUnavailable(f"no connection within {deadline.timeout_ms} ms ({details})")
 
 
 def reached(endpoints: Sequence[tuple[str, int]], timeout_ms: int) -> list[bool]:
     """Return for each endpoint whether its host answers in time. Its kernel does so also if no process listens there,
     or if the process is frozen."""
     deadline = Deadline(timeout_ms)
-    never = threading.Event()
+    never_cancelled = threading.Event()
 
-    def call(host: str, port: int) -> None:
+    def probe(host: str, port: int) -> None:
         with contextlib.suppress(StoreRefused):
-            connect_any(lookup(host, port, deadline, never), deadline, lambda _: None).close()
+            targets = lookup(host, port, deadline, never_cancelled)
+            connect_any(targets, deadline, lambda _: None).close()
 
-    calls = [in_thread(partial(call, *endpoint)) for endpoint in endpoints]
-    wait(calls, max(0.0, deadline.left_s()))
-    return [each.done() and each.exception() is None for each in calls]
+    futures = [in_thread(partial(probe, *endpoint)) for endpoint in endpoints]
+    wait(futures, max(0.0, deadline.left_s()))
+    return [future.done() and future.exception() is None for future in futures]
 
 
 def _getaddrinfo(host: str, port: int, flags: int) -> tuple[SocketAddress, ...]:
     infos = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=flags)
-    usable = (socket.AF_INET, socket.AF_INET6)
-    return tuple(SocketAddress(family=family, address=address) for family, *_, address in infos if family in usable)
+    families = (socket.AF_INET, socket.AF_INET6)
+    return tuple(SocketAddress(family=family, address=address) for family, *_, address in infos if family in families)

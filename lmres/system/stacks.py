@@ -10,15 +10,21 @@ _FRAME = re.compile(r'  File "|\S.*:(\d+|\?\?\?) \S+$')
 
 def program_frame(lines: Sequence[str]) -> str | None:
     """Return the innermost frame of the program; if that is installed too, the innermost of any package but ours."""
-    others = [line for line in lines if _FRAME.match(line) and not OURS.search(line)]
-    own = [line for line in others if not any(mark in line for mark in LIBRARIES)]
-    return next(reversed(own or [line for line in others if "-packages/" in line]), None)
+    frames = [line for line in lines if _FRAME.match(line) and not OURS.search(line)]
+    for frame in reversed(frames):
+        if not any(marker in frame for marker in LIBRARIES):
+            return frame
+
+    for frame in reversed(frames):
+        if "-packages/" in frame:
+            return frame
+    return None
 
 
 def innermost(lines: Sequence[str], most: int) -> tuple[str, ...]:
     """Return the last ``most`` lines, at least 3. The program's frame takes the first place if it is not among them."""
-    last = tuple(lines[-most:])
+    last_lines = tuple(lines[-most:])
     frame = program_frame(lines)
-    if frame is None or frame in last:
-        return last
-    return (frame, "...", *last[2:])
+    if frame is None or frame in last_lines:
+        return last_lines
+    return (frame, "...", *last_lines[2:])

@@ -22,27 +22,37 @@ class Service:
 
 
 _S3 = Service(
-    "s3",
-    "s3fs",
-    "s3",
-    "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, AWS_PROFILE, or the role of the host",
-    "AWS_ENDPOINT_URL and AWS_DEFAULT_REGION",
+    extra="s3",
+    package="s3fs",
+    section="s3",
+    login="AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, AWS_PROFILE, or the role of the host",
+    endpoint="AWS_ENDPOINT_URL and AWS_DEFAULT_REGION",
 )
 _GCS = Service(
-    "gcs", "gcsfs", "gcs", "GOOGLE_APPLICATION_CREDENTIALS, or the service account of the host", "STORAGE_EMULATOR_HOST"
+    extra="gcs",
+    package="gcsfs",
+    section="gcs",
+    login="GOOGLE_APPLICATION_CREDENTIALS, or the service account of the host",
+    endpoint="STORAGE_EMULATOR_HOST",
 )
 _AZURE = Service(
-    "azure",
-    "adlfs",
-    "abfs",
-    "AZURE_STORAGE_CONNECTION_STRING, or AZURE_STORAGE_ACCOUNT_NAME with a key or the identity of the host",
-    "AZURE_STORAGE_ACCOUNT_NAME",
+    extra="azure",
+    package="adlfs",
+    section="abfs",
+    login="AZURE_STORAGE_CONNECTION_STRING, or AZURE_STORAGE_ACCOUNT_NAME with a key or the identity of the host",
+    endpoint="AZURE_STORAGE_ACCOUNT_NAME",
 )
 SERVICES = {"s3": _S3, "s3a": _S3, "gs": _GCS, "gcs": _GCS, "az": _AZURE, "abfs": _AZURE, "abfss": _AZURE}
 
-_WEB = "a web address cannot be listed; name the bucket, as in s3://BUCKET/FOLDER, and its server in AWS_ENDPOINT_URL"
-_UNFIT = {"http": _WEB, "https": _WEB, "memory": "memory:// ends with the process; name a folder or a bucket"}
-_URL = re.compile(r"\s*((?:\w+::)*)([A-Za-z][A-Za-z0-9+._-]+):(/.*)", re.DOTALL)
+_WEB = (
+    "an HTTP URL cannot be listed; use a bucket URL such as s3://BUCKET/FOLDER, and set its server in AWS_ENDPOINT_URL"
+)
+_UNFIT = {
+    "http": _WEB,
+    "https": _WEB,
+    "memory": "memory:// is lost when the process exits; use a directory or a bucket",
+}
+_URL = re.compile(r"\s*(?P<chain>(?:\w+::)*)(?P<scheme>[A-Za-z][A-Za-z0-9+._-]+):(?P<rest>/.*)", re.DOTALL)
 _MISTYPED = re.compile(rf"\s*({'|'.join(SERVICES)})(?::(?!/)|//)", re.IGNORECASE)
 _SECRET = re.compile(r"[?#]|:.*@|^(?!/)[^/]*:[^/]*[^/\d]", re.DOTALL)  # a query, a password, a port that is none
 _BUCKET = re.compile(r"[\w.-]+", re.ASCII)
@@ -55,43 +65,54 @@ def is_url(text: object) -> bool:
 
 def may_be_secret(text: str) -> bool:
     """Return whether the text looks like a URL that messages must not show."""
-    if found := _URL.match(text):
-        rest = found[3].removeprefix("/").removeprefix("/")
-        return bool(_SECRET.search(rest)) or (
-            "@" in rest.partition("/")[0] and found[2].lower().startswith(("s3", "g"))
-        )
-    return bool(_MISTYPED.match(text) and re.search(r"[?#@]", text))
+    match = _URL.match(text)
+    if match is None:
+        return bool(_MISTYPED.match(text) and re.search(r"[?#@]", text))
+
+    location = match["rest"].removeprefix("/").removeprefix("/")
+    if _SECRET.search(location):
+        return True
+    authority, _, _ = location.partition("/")
+    return "@" in authority and match["scheme"].lower().startswith(("s3", "g"))
 
 
 def cleaned(text: str) -> str | None:
     """Return the URL in its one spelling, or None if the text is a path. Raises ValueError, with what to do."""
-    found = _URL.match(text)
-    if found is None:
-        if near := _MISTYPED.match(text):
-            raise ValueError(f"write {near[1].lower()}://BUCKET/FOLDER for a bucket, or begin a folder with ./")
+    match = _URL.match(text)
+    if match is None:
+        if mistyped := _MISTYPED.match(text):
+            scheme = mistyped[1].lower()
+            raise ValueError(f"write {scheme}://BUCKET/FOLDER for a bucket, or start a local path with ./")
         return None
-    scheme = found[2].lower()
-    service = SERVICES.get(found[2].lower())
+
+    scheme = match["scheme"].lower()
+    service = SERVICES.get(scheme)
     if scheme in _UNFIT:
         raise ValueError(_UNFIT[scheme])
     if may_be_secret(text):
         if service:
-            where = service.login
+            credential_source = service.login
         else:
-            where = f"the configuration of fsspec (FSSPEC_{scheme.upper()}_PASSWORD)"
-        raise ValueError(f"a URL must have no password, token or query, since it is logged; give the login by {where}")
-    if found[1]:
-        raise ValueError(f"a chained URL is not supported; leave out {found[1]}")
-    if scheme == "file":
-        raise ValueError("a file URL must name a folder of this host, as in file:///mnt/checkpoints")
-    host, *names = found[3].rstrip().removeprefix("/").removeprefix("/").split("/")  # pathlib leaves one slash
-    if service and not _BUCKET.fullmatch(host.replace("@", "", service is _AZURE)):
+            credential_source = f"the configuration of fsspec (FSSPEC_{scheme.upper()}_PASSWORD)"
         raise ValueError(
-            f"the URL has no valid name of a bucket; allowed: {scheme}://BUCKET or {scheme}://BUCKET/FOLDER"
+            "a URL must have no password, token or query, since it is logged; provide credentials through "
+            f"{credential_source}"
         )
-    if {".", ".."} & set(names) or not "".join(names).isprintable():
-        raise ValueError("a URL must have no folders . and .. and no control characters; write the place out")
-    return "/".join((f"{scheme}://{host}", *filter(None, names)))
+    if match["chain"]:
+        raise ValueError(f"a chained URL is not supported; leave out {match['chain']}")
+    if scheme == "file":
+        raise ValueError("a file URL must name a local directory, as in file:///mnt/checkpoints")
+
+    location = match["rest"].rstrip().removeprefix("/").removeprefix("/")  # pathlib leaves one slash
+    host, *segments = location.split("/")
+    bucket = host
+    if service is _AZURE:  # CONTAINER@ACCOUNT
+        bucket = host.replace("@", "", 1)
+    if service and not _BUCKET.fullmatch(bucket):
+        raise ValueError(f"the URL has no valid bucket name; allowed: {scheme}://BUCKET or {scheme}://BUCKET/FOLDER")
+    if {".", ".."} & set(segments) or not "".join(segments).isprintable():
+        raise ValueError("a URL must not contain '.' or '..' segments or control characters; write the full path")
+    return "/".join((f"{scheme}://{host}", *filter(None, segments)))
 
 
 def missing_back_end(url: str) -> str | None:
@@ -103,6 +124,7 @@ def missing_back_end(url: str) -> str | None:
         return (
             f"{scheme}:// needs the package {service.package}, which is missing: pip install 'lmres[{service.extra}]'"
         )
+
     import fsspec
 
     try:
@@ -110,5 +132,7 @@ def missing_back_end(url: str) -> str | None:
     except ImportError as error:
         return f"{scheme}:// needs a package that is missing: {error}"
     except ValueError:
-        return f"no installed package knows {scheme}://; allowed: a folder, s3://, gs://, az://, other URLs of fsspec"
+        return (
+            f"no installed package supports {scheme}://; allowed: a directory, s3://, gs://, az://, other fsspec URLs"
+        )
     return None

@@ -29,7 +29,8 @@ class TimeLimit:
 
     def next_turn_s(self) -> float:
         """Return how long the caller may block before it looks again."""
-        return max(0.0, min(self._turn_s, self.limit_s - self._silence.silent_ms / 1000))
+        remaining_s = self.limit_s - self._silence.silent_ms / 1000
+        return max(0.0, min(self._turn_s, remaining_s))
 
     def wait(self, has_come: Callable[[float], object]) -> bool:
         """Return whether something comes within the limit. ``has_come`` waits for it so many seconds, as

@@ -6,7 +6,8 @@ No list of them is kept: the error itself tells which one it is. This module doe
 import sys
 from types import ModuleType
 
-OLDEST, NEWEST = "2.10", "2.16"
+OLDEST = "2.10"
+NEWEST = "2.16"
 """The versions of torch that are tested."""
 
 
@@ -39,10 +40,11 @@ def is_of_torch(module: object) -> bool:
 
 def _missing_name(error: BaseException) -> str:
     if isinstance(error, ImportError) and is_of_torch(error.name):
-        words = str(error).split("'")
-        if words[0] == "cannot import name ":
-            return f"{error.name}.{words[1]}"
+        message_parts = str(error).split("'")
+        if message_parts[0] == "cannot import name ":
+            return f"{error.name}.{message_parts[1]}"
         return str(error.name)
+
     if not isinstance(error, AttributeError) or not error.name:
         return ""
     owner = error.obj
@@ -50,9 +52,10 @@ def _missing_name(error: BaseException) -> str:
         if is_of_torch(owner.__name__):
             return f"{owner.__name__}.{error.name}"
         return ""
-    kinds = (owner if isinstance(owner, type) else type(owner)).__mro__
-    kind = next((each for each in kinds if is_of_torch(each.__module__)), None)
+
+    owner_class = owner if isinstance(owner, type) else type(owner)
+    torch_class = next((base for base in owner_class.__mro__ if is_of_torch(base.__module__)), None)
     # A public name that an object lacks says more about the object than about torch.
-    if kind and error.name.startswith("_"):
-        return f"{kind.__module__}.{kind.__qualname__}.{error.name}"
+    if torch_class and error.name.startswith("_"):
+        return f"{torch_class.__module__}.{torch_class.__qualname__}.{error.name}"
     return ""

@@ -5,7 +5,12 @@ from collections.abc import Iterable, Sequence
 
 def counted(number: float, one: str, several: str = "") -> str:
     """Return "1 node" or "2 nodes". ``several``: if an s at the end is not enough, as for "node is"."""
-    return f"{number if isinstance(number, int) else f'{number:g}'} {one if number == 1 else several or one + 's'}"
+    amount = f"{number}" if isinstance(number, int) else f"{number:g}"
+    if number == 1:
+        return f"{amount} {one}"
+    if several:
+        return f"{amount} {several}"
+    return f"{amount} {one}s"
 
 
 def first_few(things: Iterable[object], most: int = 8) -> str:
