@@ -37,17 +37,25 @@ def read_policy(path: str | Path | None, note: Callable[[str], None] | None = No
     if not worker_config.is_worker_config(text, str(path)):
         policy = parse_policy(text, source=str(path))
         if policy.checkpoint.durable.directory is None:
-            word = _NO_DIRECTORY.search(text)
-        else:
-            word = None
-        if word and (left := left_behind(word[1])):  # up to version 0.6, this word named a folder
-            raise ConfigError(f"policy {path}: {DIRECTORY}: found {word[1]}; write null for no folder{left}")
+            _reject_legacy_none_directory(text, path)
         return policy
+
     policy, notes = worker_config.translate(text, source=str(path))
     if note is not None:
-        for each in notes:
-            note(each)
+        for message in notes:
+            note(message)
     return policy
+
+
+def _reject_legacy_none_directory(text: str, path: str | Path) -> None:
+    """Raise ConfigError if ``directory: none`` would ignore existing files. Up to version 0.6, it named a folder."""
+    match = _NO_DIRECTORY.search(text)
+    if match is None:
+        return
+    value = match[1]
+    hint = left_behind(value)
+    if hint:
+        raise ConfigError(f"policy {path}: {DIRECTORY}: found {value}; write null for no folder{hint}")
 
 
 def on_this_host(policy: Policy, *, source: str) -> Policy:
@@ -62,7 +70,9 @@ def on_this_host(policy: Policy, *, source: str) -> Policy:
     path = path_or_url(durable.directory, what=f"{source}: {DIRECTORY}")
     if durable.directory.startswith("~") and "$" not in durable.directory:
         return policy
-    return replace(policy, checkpoint=replace(policy.checkpoint, durable=replace(durable, directory=escaped(path))))
+
+    durable = replace(durable, directory=escaped(path))
+    return replace(policy, checkpoint=replace(policy.checkpoint, durable=durable))
 
 
 def read_text(path: str | Path, *, what: str, most_bytes: int = MAX_BYTES, else_encoding: str | None = None) -> str:
@@ -72,11 +82,15 @@ def read_text(path: str | Path, *, what: str, most_bytes: int = MAX_BYTES, else_
             # Limited, because the path may be a device or a checkpoint by mistake.
             data = file.read(most_bytes + 1)
     except (OSError, ValueError) as error:
-        raise ConfigError(f"{what} {path}: can not be read ({error}); give the path of a readable file") from error
+        raise ConfigError(f"{what} {path}: cannot be read ({error}); give the path of a readable file") from error
+
     if len(data) > most_bytes:
-        raise ConfigError(f"{what} {path}: found more than {most_bytes} bytes; this is no {what} file, or too long")
-    if data.startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0", b"\x1f\x8b")):
-        raise ConfigError(f"{what} {path}: found an archive or a file of an office program; save it as plain text")
+        raise ConfigError(
+            f"{what} {path}: found more than {most_bytes} bytes, too large for a {what} file; check the path"
+        )
+    if data.startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0", b"\x1f\x8b")):  # ZIP, OLE, gzip
+        raise ConfigError(f"{what} {path}: found an archive or an office document; save it as plain text")
+
     encoding = _encoding(data)
     try:
         text = data.decode(encoding)
@@ -91,8 +105,9 @@ def read_text(path: str | Path, *, what: str, most_bytes: int = MAX_BYTES, else_
 def _encoding(data: bytes) -> str:
     """Return the form of Unicode, by the byte order mark or the zeros of a first character in ASCII (YAML 1.2, 5.2)."""
     for encoding in ("utf-32-le", "utf-32-be", "utf-16-le", "utf-16-be"):
-        first = data[: len("a".encode(encoding))].decode(encoding, "replace")
-        if len(data) > 2 and (first == "\ufeff" or "\0" < first < "\x7f"):
+        char_bytes = len("a".encode(encoding))
+        first_char = data[:char_bytes].decode(encoding, "replace")
+        if len(data) > 2 and (first_char == "\ufeff" or "\0" < first_char < "\x7f"):
             return encoding
     return "utf-8"
 
@@ -101,13 +116,13 @@ def unavailable(policy: Policy) -> str | None:
     """Return why agents of this version refuse a valid policy. None: they do not."""
     if policy.quorum.world == "dynamic" and policy.quorum.algorithm != Quorum().algorithm:
         return (
-            f"quorum.algorithm: {policy.quorum.algorithm!r} is not available with world: dynamic. There the program"
-            " chooses it: use LocalSGD or DiLoCo of lmres.quorum"
+            f"quorum.algorithm: {policy.quorum.algorithm!r} is not available with world: dynamic; remove the setting,"
+            " and use LocalSGD or DiLoCo from lmres.quorum in the training program"
         )
     if policy.recovery.on_no_standby == "shrink" and policy.workers.resume == "exact":
         return (
-            "recovery.on_no_standby: 'shrink' does not go with workers.resume: exact, because fewer nodes can not"
-            " continue from the captured state; allowed: wait, fail"
+            "recovery.on_no_standby: 'shrink' is incompatible with workers.resume: exact, because a run cannot resume"
+            " exactly on fewer nodes; allowed: wait, fail"
         )
     directory = policy.checkpoint.durable.directory or ""
     if storage_url.is_url(directory) and (missing := storage_url.missing_back_end(directory)):
@@ -122,7 +137,8 @@ def webhook_of(policy: Policy) -> str | None:
     url = os.path.expandvars(policy.observe.webhook).strip()
     if not webhook_url.is_url(url) or webhook_url.VARIABLE.search(url):
         raise ConfigError(
-            f"observe.webhook: {webhook_url.hidden(policy.observe.webhook)} does not give an http or https URL on this "
-            "host (the value is not shown, since it may be secret); set its variable, or write %24 for a $"
+            f"observe.webhook: {webhook_url.hidden(policy.observe.webhook)} does not expand to an http or https URL "
+            "on this host (the value is not shown, since it may be secret); set the environment variable, "
+            "or write %24 for a literal $"
         )
     return url

@@ -27,16 +27,16 @@ def nearest_name(name: str, valid: Iterable[str]) -> str:
     """Return the end of a message about an unknown name: the nearest valid name, or all valid names."""
     names = sorted(valid)
     # The name is cut because the comparison takes quadratic time.
-    near = difflib.get_close_matches(name[:MAX_SHOWN_CHARS].lower(), names, n=1, cutoff=0.5)
-    if near:
-        return f"did you mean '{near[0]}'?"
+    matches = difflib.get_close_matches(name[:MAX_SHOWN_CHARS].lower(), names, n=1, cutoff=0.5)
+    if matches:
+        return f"did you mean '{matches[0]}'?"
     return f"valid here: {', '.join(names)}"
 
 
 def allowed(schema: JsonSchema, name: str = "") -> str:
     """Say in words which values this JSON Schema of a single value or a list allows. ``name``: that of its field."""
     if "anyOf" in schema:
-        return " or ".join(allowed(each, name) for each in schema["anyOf"])
+        return " or ".join(allowed(option, name) for option in schema["anyOf"])
     if "enum" in schema:
         return ", ".join(map(str, schema["enum"]))
     match schema["type"]:
@@ -50,17 +50,26 @@ def allowed(schema: JsonSchema, name: str = "") -> str:
             return "one line of text (in quotes if it looks like a number)"
         case "null":
             return "null"
+    return _describe_number_range(schema, name)
+
+
+def _describe_number_range(schema: JsonSchema, name: str) -> str:
     if "exclusiveMinimum" in schema:
-        low = f"more than {schema['exclusiveMinimum']}"
+        lower = f"more than {schema['exclusiveMinimum']}"
     else:
-        low = f"from {schema['minimum']}"
-    most = schema.get("exclusiveMaximum", schema.get("maximum"))
-    high = f"{'less than' if 'exclusiveMaximum' in schema else 'at most'} {most:.10g}"
+        lower = f"from {schema['minimum']}"
+    if "exclusiveMaximum" in schema:
+        upper = f"less than {schema['exclusiveMaximum']:.10g}"
+    else:
+        upper = f"at most {schema['maximum']:.10g}"
+
     unit = unit_of(name, schema)
     if unit is None:
-        also = ""
+        alternative = ""
     elif unit == "%":
-        also = " (or a share such as 1%)"
+        alternative = " (or a percentage such as 1%)"
     else:
-        also = " (or a time such as 30s, 2m, 1h)"
-    return f"a {'whole number' if schema['type'] == 'integer' else 'number'} {low}, {high}{also}"
+        alternative = " (or a time such as 30s, 2m, 1h)"
+
+    noun = "whole number" if schema["type"] == "integer" else "number"
+    return f"a {noun} {lower}, {upper}{alternative}"

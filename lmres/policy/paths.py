@@ -42,35 +42,41 @@ def path_or_url(given: str | os.PathLike[str], *, what: str) -> str:
 def directory(given: str | os.PathLike[str], *, what: str, to_read: bool = False) -> str:
     """Return a directory for snapshots as any process of this host can use it: an absolute path, or a URL whose back
     end is installed. Raises ConfigError."""
-    is_there = to_read and "://" not in os.fspath(given) and os.path.lexists(given)
-    place = os.fspath(given) if is_there else path_or_url(given, what=what)
-    if not storage_url.is_url(place):
-        return str(Path(place).absolute())
-    if missing := storage_url.missing_back_end(place):
-        raise ConfigError(f"{what}: found {place}; {missing}")
-    return place
+    location = os.fspath(given)
+    exists_literally = to_read and "://" not in location and os.path.lexists(given)
+    if not exists_literally:
+        location = path_or_url(given, what=what)
+
+    if not storage_url.is_url(location):
+        return str(Path(location).absolute())
+    if missing := storage_url.missing_back_end(location):
+        raise ConfigError(f"{what}: found {location}; {missing}")
+    return location
 
 
 def _read(text: str, what: str, *, allows_url: bool) -> str:
     if storage_url.may_be_secret(text):
-        found = "a URL that is not shown, since it may hold a secret"
+        display_text = "a URL that is not shown, since it may hold a secret"
     else:
-        found = shown(text)
+        display_text = shown(text)
     try:
         path = os.path.expanduser(_DOLLAR.sub(_variable, text))  # noqa: PTH111 - pathlib would change a URL
         if path.startswith("~"):
-            raise ValueError(f"the home folder {path.partition('/')[0]} is not known here: write the path out")
-        if file := _FILE_URL.fullmatch(path):
-            path = unquote(file[1])
+            raise ValueError(f"cannot find the home folder {path.partition('/')[0]} on this host; use an absolute path")
+        if file_url := _FILE_URL.fullmatch(path):
+            path = unquote(file_url[1])
         elif allows_url:
             path = storage_url.cleaned(path) or path
         elif url := _URL.match(path):
             allowed = "a path on this host, such as the folder where the storage is mounted"
             raise ValueError(f"a URL ({url[1]}://) is not supported; allowed: {allowed}")
     except ValueError as error:
-        raise ConfigError(f"{what}: found {found}; {error}{left_behind(text)}") from None
-    if (path != text or storage_url.is_url(path)) and (left := left_behind(text)):
-        raise ConfigError(f"{what}: found {found}, which means {path}{left}")
+        raise ConfigError(f"{what}: found {display_text}; {error}{left_behind(text)}") from None
+
+    if path != text or storage_url.is_url(path):
+        hint = left_behind(text)
+        if hint:
+            raise ConfigError(f"{what}: found {display_text}, which means {path}{hint}")
     return path
 
 
@@ -84,11 +90,12 @@ def _variable(found: re.Match[str]) -> str:
         return "$"
     name = found[1] or found[2]
     if name is None:
-        raise ValueError("allowed: variables as $NAME or ${NAME}, and $$ for a $")
+        raise ValueError("invalid variable syntax; allowed: variables as $NAME or ${NAME}, and $$ for a literal $")
     if not os.environ.get(name):
+        state = "empty" if name in os.environ else "not set"
         raise ValueError(
-            f"the variable {name} is {'empty' if name in os.environ else 'not set'} here: export it, also to check "
-            "this setting outside the job, or write $$ for a $"
+            f"the environment variable {name} is {state}; export it (also when checking this setting outside the "
+            "job), or write $$ for a literal $"
         )
     return os.environ[name]
 
@@ -99,7 +106,7 @@ def left_behind(text: str) -> str:
         if any(Path(text).iterdir()):
             folder = Path(text).absolute()
             return (
-                f". The folder {folder} has files, perhaps of an earlier run: move them to the folder that you mean, "
-                f"or keep using them with the path {escaped(str(folder))}"
+                f". The folder {folder} contains files, possibly from an earlier run: move them to the intended "
+                f"folder, or keep using them with the path {escaped(str(folder))}"
             )
     return ""

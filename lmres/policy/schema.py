@@ -70,13 +70,13 @@ class HeartbeatPolicy(Section):
     )
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        least = MIN_HEARTBEATS_PER_TIMEOUT * self.interval_s
+        min_timeout_s = MIN_HEARTBEATS_PER_TIMEOUT * self.interval_s
         # A little less is accepted: 3 * 0.1 is 0.30000000000000004, and a user who wrote 0.3 is right.
-        if self.timeout_s < least * (1 - 1e-9):
+        if self.timeout_s < min_timeout_s * (1 - 1e-9):
             yield (
                 "timeout_s",
                 f"found {self.timeout_s:g} with interval_s {self.interval_s:g}; allowed: at least "
-                f"{MIN_HEARTBEATS_PER_TIMEOUT} * interval_s = {least:g}, so that one late heartbeat "
+                f"{MIN_HEARTBEATS_PER_TIMEOUT} * interval_s = {min_timeout_s:g}, so that one late heartbeat "
                 f"does not look like a dead node; raise timeout_s or lower interval_s",
             )
 
@@ -89,7 +89,7 @@ class Workers(Section):
         5.0, "Time from SIGTERM to SIGKILL when a worker and its child processes are stopped."
     )
     save_grace_s: Seconds = setting(
-        60.0, "How long a worker that is writing a checkpoint of the program may go on before it is stopped."
+        60.0, "How long a worker that is writing the program's own checkpoint may continue before it is stopped."
     )
     warm: bool = setting(
         True, "Fork restarted workers from a process that has already imported what the program needs."
@@ -99,7 +99,7 @@ class Workers(Section):
     )
     resume: Literal["auto", "exact", "framework", "hop", "env", "fast_forward", "none"] = setting(
         "auto",
-        "How a program resumes; exact: or end the run; framework, hop and fast_forward mean auto.",
+        "How a program resumes; exact: resume exactly or end the run; framework, hop and fast_forward mean auto.",
     )
 
 
@@ -118,7 +118,7 @@ class Durable(Section):
     )
     keep: Count = setting(2, "Number of durable checkpoints to keep. Replay may keep two more.")
     keep_every: Count | None = setting(
-        None, "Each multiple of this step is captured and written, and is never removed as old; null: none."
+        None, "Write a checkpoint at every multiple of this many steps, and never prune it; null: none."
     )
 
     @classmethod
@@ -131,23 +131,26 @@ class Durable(Section):
 def _is_network(text: str) -> bool:
     """Return whether ``system.networks`` can look for this. A single address would fit only one host."""
     try:
-        return bool(ipaddress.ip_network(text.strip(), False) if "/" in text else re.fullmatch(_INTERFACE, text))
+        if "/" not in text:
+            return re.fullmatch(_INTERFACE, text) is not None
+        ipaddress.ip_network(text.strip(), strict=False)
     except ValueError:
         return False
+    return True
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Checkpoint(Section):
     """Copies of the training state."""
 
-    enabled: bool = setting(True, "Keep copies of the training state in host memory.")
+    enabled: bool = setting(True, "Keep snapshots of the training state in host memory.")
     interval_steps: Count | Auto = setting(
         AUTO,
         "Optimizer steps between two snapshots; auto: from the cost of one and the run's rate of failures, within"
         " overhead_budget.",
     )
     max_interval_s: Annotated[float, Meta(gt=0, le=MAX_SECONDS)] | None = setting(
-        None, "A snapshot comes at least after so much work, whatever it costs; null: no such bound."
+        None, "Maximum training time between two snapshots, regardless of their cost; null: no limit."
     )
     overhead_budget: Fraction = setting(
         0.01,
@@ -158,7 +161,7 @@ class Checkpoint(Section):
     )
     memory_limit_fraction: Fraction = setting(0.5, "Fraction of the host's available memory that the copies may use.")
     max_copy_gbps: Annotated[float, Meta(ge=0.01, le=1e6)] | None = setting(
-        None, "Gigabits per second with which a host sends copies while the training runs; null: no limit."
+        None, "Bandwidth in Gb/s that a host may use to send snapshot copies during training; null: no limit."
     )
     copy_network: Line | None = setting(
         None, "Interfaces or subnets for copies and restores, such as ib or 10.1.0.0/16; null: that of the store."
@@ -167,15 +170,18 @@ class Checkpoint(Section):
 
     def problems(self) -> Iterator[tuple[str, str]]:
         if self.copy_network is not None and not all(map(_is_network, self.copy_network.split(","))):
-            allowed = "names of interfaces or their beginnings, and subnets, joined by commas, such as ib,10.1.0.0/16"
+            allowed = "a comma-separated list of interface names, name prefixes and subnets, such as ib,10.1.0.0/16"
             yield "copy_network", f"found {shown(self.copy_network)}; allowed: {allowed}"
-        every = self.interval_steps
-        written = self.durable.interval_steps
-        if self.durable.directory is not None and every != AUTO and written is not None and written < every:
+
+        snapshot_steps = self.interval_steps
+        durable_steps = self.durable.interval_steps
+        if self.durable.directory is None or snapshot_steps == AUTO or durable_steps is None:
+            return
+        if durable_steps < snapshot_steps:
             yield (
                 "durable.interval_steps",
-                f"found {written}; allowed: at least checkpoint.interval_steps = "
-                f"{every}, because a durable checkpoint is written from a captured one",
+                f"found {durable_steps}; allowed: at least checkpoint.interval_steps = "
+                f"{snapshot_steps}, because a durable checkpoint is written from an in-memory snapshot",
             )
 
 
@@ -186,7 +192,7 @@ class Straggler(Section):
     slowdown: Annotated[float, Meta(gt=1, le=1e6)] = setting(
         1.5, "A rank that is this many times slower than its peers is a straggler."
     )
-    windows: Count = setting(3, "Consecutive time windows in which it must be slow.")
+    windows: Count = setting(3, "Consecutive time windows in which a rank must be slow to count as a straggler.")
     action: Reaction = setting("report", "Report the rank only, or replace its node.")
 
 
@@ -194,7 +200,7 @@ class Straggler(Section):
 class Corruption(Section):
     """Wrong results or flipped bits that raise no error."""
 
-    interval_steps: Count = setting(10, "The fewest steps between two replays. Every snapshot is compared, too.")
+    interval_steps: Count = setting(10, "Minimum number of steps between two replays. Every snapshot is compared, too.")
     replay: bool = setting(True, "Replay: compute parts of the model again, and compare the results between replicas.")
     action: Reaction = setting("replace", "Report the rank only, or replace its node.")
 
@@ -244,13 +250,14 @@ class Recovery(Section):
     on_no_standby: Literal["wait", "shrink", "fail"] = setting(
         "wait", "What to do when a node is lost and there is no standby."
     )
-    grow: bool = setting(True, "Whether a group that has shrunk takes standbys again, without a lost step.")
+    grow: bool = setting(True, "Add standbys to a group that has shrunk, without losing a step.")
     grow_after_s: Annotated[float, Meta(ge=1, le=MAX_SECONDS)] = setting(
         60.0, "How long a standby waits before the group grows; standbys that join meanwhile come with it."
     )
     quarantined: Literal["park", "exit"] = setting("park", "What the agent of a quarantined node does: wait, or exit.")
     leave_within_s: Annotated[float, Meta(ge=1, le=MAX_SECONDS)] = setting(
-        25.0, "Time from a signal to the end of the agent, state saved; less than the scheduler's grace period."
+        25.0,
+        "Time in which an agent saves the state and exits after a signal; keep it below the scheduler's grace period.",
     )
     on_nonfinite: Literal["auto", "retry", "skip", "report"] = setting(
         "auto",
@@ -261,15 +268,15 @@ class Recovery(Section):
         900.0, "With on_nonfinite: auto, how long the program may train on with a damaged model before the run ends."
     )
     on_spike: Literal["report", "skip"] = setting(
-        "report", "If the loss stays far above its level. skip: go back, and leave out a stretch of updates."
+        "report", "If the loss stays far above its level. skip: roll back, and skip the updates around the spike."
     )
     bad_numbers_limit: Count = setting(
         10,
-        "How often within 1,000 steps the run may go back for new bad numbers; the next time it ends. With"
+        "How often within 1,000 steps the run may roll back for new NaNs or loss spikes; the next one ends it. With"
         " on_nonfinite: auto, NaN is left to the program instead.",
     )
     rehearse_at_step: Count | None = setting(
-        None, "Restart the workers once at this step, and repeat three steps to prove the resume; null: never."
+        None, "Restart the workers once at this step, and repeat three steps to verify the resume; null: never."
     )
 
 
@@ -277,17 +284,18 @@ class Recovery(Section):
 class Quorum(Section):
     """Settings of mode quorum."""
 
-    min_replicas: Count = setting(1, "With fewer replicas, training waits.")
+    min_replicas: Count = setting(1, "Minimum number of replicas; with fewer, training waits.")
     replica_nodes: Count = setting(1, "Nodes in one replica.")
     world: Literal["fixed", "dynamic"] = setting(
         "fixed", "fixed: standbys fill up to MIN nodes; dynamic: any number of replicas."
     )
     algorithm: Literal["ddp", "local_sgd", "diloco"] = setting(
-        "ddp", "ddp: average the gradients of each step. Others: train apart, and average the parameters now and then."
+        "ddp",
+        "ddp: average the gradients of each step. Others: train locally, and average the parameters periodically.",
     )
     sync_every: Count = setting(64, "Optimizer steps between two averages of local_sgd or diloco.")
     backend: Literal["gloo", "nccl"] = setting(
-        "nccl", "What reduces the tensors of GPUs between replicas. With gloo they go through the hosts' memory."
+        "nccl", "Backend that reduces GPU tensors between replicas. With gloo they go through host memory."
     )
 
 
@@ -307,7 +315,7 @@ class Observe(Section):
 
     def problems(self) -> Iterator[tuple[str, str]]:
         if self.webhook is not None and not (webhook_url.is_url(self.webhook) or webhook_url.is_variable(self.webhook)):
-            yield "webhook", f"found other text (not shown, since it may be secret); allowed: {webhook_url.ALLOWED}"
+            yield "webhook", f"invalid value (not shown, since it may be secret); allowed: {webhook_url.ALLOWED}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -317,7 +325,7 @@ class Policy(Section):
     schema_version: Literal[1] = setting(SCHEMA_VERSION, "Version of this file format.")
     mode: Literal["restart", "quorum"] = setting(
         "restart",
-        "restart: after a failure all workers start again; quorum: the other replicas go on.",
+        "restart: after a failure all workers restart; quorum: the other replicas keep training.",
     )
     heartbeat: HeartbeatPolicy = HeartbeatPolicy()
     workers: Workers = Workers()
@@ -338,8 +346,8 @@ class Policy(Section):
     @property
     def replay_keeps(self) -> Literal["nothing", "snapshots", "checkpoints"]:
         """Where the older states are to which a run goes back after a fault that replay finds."""
-        files = self.checkpoint.durable
-        has_checkpoints = files.directory is not None and (files.interval_s or files.interval_steps)
+        durable = self.checkpoint.durable
+        has_checkpoints = durable.directory is not None and (durable.interval_s or durable.interval_steps)
         if self.vaults_compare_replays and has_checkpoints:
             return "checkpoints"
         if self.vaults_compare_replays and self.recovery.on_spike != "skip":
@@ -353,10 +361,13 @@ class Policy(Section):
 
     def problems(self) -> Iterator[tuple[str, str]]:
         if self.recovery.on_spike == "skip" and self.mode == "quorum":
-            yield "recovery.on_spike", "found skip; allowed with mode: quorum: report, since replicas do not go back"
+            yield "recovery.on_spike", "found skip, which needs a rollback that mode: quorum cannot do; allowed: report"
         for name in ("on_nonfinite", "on_spike"):
             if getattr(self.recovery, name) == "skip" and not self.checkpoint.enabled:
-                yield f"recovery.{name}", "found skip, which needs snapshots; remove it, or checkpoint.enabled: false"
+                yield (
+                    f"recovery.{name}",
+                    "found skip, which needs snapshots; remove it, or set checkpoint.enabled: true",
+                )
 
 
 def parse_policy(text: str, *, source: str) -> Policy:
@@ -394,12 +405,16 @@ def _describe(section: Section, definitions: dict[str, Any]) -> None:
     definition["additionalProperties"] = False
     for name, owner in dotted_fields(type(section)):
         if "." in name:
-            same = {"$ref": f"#/$defs/{owner.__name__}/properties/{name.rpartition('.')[2]}"}
-            definition.setdefault("patternProperties", {})[f"^{re.escape(name)}$"] = same
+            _, _, field_name = name.rpartition(".")
+            reference = {"$ref": f"#/$defs/{owner.__name__}/properties/{field_name}"}
+            definition.setdefault("patternProperties", {})[f"^{re.escape(name)}$"] = reference
+
     for declared in fields(section):
-        plain = definition["properties"][declared.name]
-        notes = {**declared.metadata, **({"default": plain.pop("default")} if "default" in plain else {})}
-        definition["properties"][declared.name] = {**with_spellings(declared.name, plain), **notes}
+        field_schema = definition["properties"][declared.name]
+        metadata = dict(declared.metadata)
+        if "default" in field_schema:
+            metadata["default"] = field_schema.pop("default")
+        definition["properties"][declared.name] = {**with_spellings(declared.name, field_schema), **metadata}
         if isinstance(declared.default, Section):
             _describe(declared.default, definitions)
 
@@ -419,13 +434,15 @@ def diff_policies(
     """
     left = dict(_flatten(mine, ""))
     right = dict(_flatten(theirs, ""))
+    left_label, right_label = sides
+
     lines = []
     for name in sorted(left.keys() | right.keys()):
-        ours = shown(left[name]) if name in left else "absent"
-        other = shown(right[name]) if name in right else "absent"
+        left_text = shown(left[name]) if name in left else "absent"
+        right_text = shown(right[name]) if name in right else "absent"
         # Compare the types too: 1, 1.0 and True are equal in Python, but not in a policy.
-        if ours != other or left.get(name) != right.get(name):
-            lines.append(f"{name}: {sides[0]} {ours}, {sides[1]} {other}")
+        if left_text != right_text or left.get(name) != right.get(name):
+            lines.append(f"{name}: {left_label} {left_text}, {right_label} {right_text}")
     return lines
 
 

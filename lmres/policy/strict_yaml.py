@@ -89,18 +89,33 @@ def _is_section(kind: object) -> TypeGuard[type[Section]]:
 
 def dotted_fields(section: type[Section]) -> Iterator[tuple[str, type[Section]]]:
     """Yield the dotted name of each field at any depth, and the section that declares it."""
-    for name, kind in get_type_hints(section).items():
+    for name, field_type in get_type_hints(section).items():
         yield name, section
-        if _is_section(kind):
-            yield from ((f"{name}.{inner}", owner) for inner, owner in dotted_fields(kind))
+        if _is_section(field_type):
+            yield from ((f"{name}.{inner}", owner) for inner, owner in dotted_fields(field_type))
 
 
 def _hint(name: str, section: type[Section]) -> str:
     """Return the nearest valid name. A field that stands too high is named with its sections."""
-    valid = [each for each, _ in dotted_fields(section)]
-    if deeper := [f"'{each}'" for each in valid if each.endswith(f".{name}")]:
-        return f"did you mean {' or '.join(deeper)}?"
-    return nearest_name(name, (each for each in valid if "." in name or "." not in each))
+    valid_paths = [path for path, _ in dotted_fields(section)]
+    nested_matches = [f"'{path}'" for path in valid_paths if path.endswith(f".{name}")]
+    if nested_matches:
+        return f"did you mean {' or '.join(nested_matches)}?"
+
+    if "." not in name:
+        valid_paths = [path for path in valid_paths if "." not in path]
+    return nearest_name(name, valid_paths)
+
+
+def _syntax_advice(problem: str) -> str:
+    """Return advice to append to a syntax error of PyYAML, or an empty string."""
+    if re.search(r"expected ',' or '.', but got '[{\[?]'", problem):
+        return "; put the value in quotes, or add the missing comma"
+    if "'`'" in problem:
+        return "; remove the Markdown code fences (```)"
+    if "'\\t'" in problem:
+        return "; write spaces instead of tabs"
+    return ""
 
 
 def read_section(text: str, section: type[AnySection], *, source: str, version: str) -> AnySection:
@@ -110,34 +125,32 @@ def read_section(text: str, section: type[AnySection], *, source: str, version: 
     version has other fields.
     """
     reader = _Reader()
-    built: AnySection | None = None
+    parsed: AnySection | None = None
     if _ODD_LAYOUT.search(text[:MAX_CHARS]):
         text = re.sub(_ODD_SPACE, " ", text)
+
     try:
         root = reader.compose(text)
         if root is not None and reader.is_version(root, section, version):
-            built = reader.section([root], section, "")
+            parsed = reader.section([root], section, "")
     except yaml.MarkedYAMLError as error:
         problem = str(error.problem or error.context)
-        remedy = "; write spaces instead of tabs" if "'\\t'" in problem else ""
-        if "'`'" in problem:
-            remedy = "; remove the lines of ``` that were copied with the text"
-        if re.search(r"expected ',' or '.', but got '[{\[?]'", problem):
-            remedy = "; put the value in quotes, or add the missing comma"
-        reader.add(error.problem_mark or error.context_mark, f"not YAML: {problem}{remedy}")
+        reader.add(error.problem_mark or error.context_mark, f"not YAML: {problem}{_syntax_advice(problem)}")
     except yaml.reader.ReaderError as error:
-        line = len(f"{text[: max(error.position, 0)]}.".splitlines())
+        preceding_text = text[: max(error.position, 0)]
+        line = len(f"{preceding_text}.".splitlines())  # the dot stands for the invalid character
         reader.problems.append((line, f"not YAML: {error.reason} (character U+{int(error.character):04X})"))
     except (ValueError, OverflowError, IndexError) as error:
         # PyYAML raises these itself, for example for "\UFFFFFFFF".
         reader.add(None, f"not YAML: {error}")
-    if built is None or reader.problems:
-        found = sorted(reader.problems, key=lambda problem: problem[0])
-        lines = [f"line {line}: {text}" for line, text in found[:MAX_REPORTED]]
-        if len(found) > MAX_REPORTED:
-            lines.append(f"and {len(found) - MAX_REPORTED} more; correct these first")
-        raise ConfigError("\n  ".join([f"{source}: {counted(len(found), 'problem')}", *lines]))
-    return built
+
+    if parsed is None or reader.problems:
+        problems = sorted(reader.problems, key=lambda problem: problem[0])
+        lines = [f"line {line}: {text}" for line, text in problems[:MAX_REPORTED]]
+        if len(problems) > MAX_REPORTED:
+            lines.append(f"and {len(problems) - MAX_REPORTED} more; correct these first")
+        raise ConfigError("\n  ".join([f"{source}: {counted(len(problems), 'problem')}", *lines]))
+    return parsed
 
 
 class _Place(Protocol):
@@ -155,34 +168,18 @@ class _Reader:
 
     def add(self, mark: _Place | None, text: str) -> None:
         text = _URL.sub(r"\1...", text)  # the secret URL of the webhook may stand under a mistyped name
-        self.problems.append((mark.line + 1 if mark is not None else 1, text))
+        line = 1 if mark is None else mark.line + 1
+        self.problems.append((line, text))
 
     def compose(self, text: str) -> yaml.MappingNode | None:
         """Return the root node of the only document, or None after adding a problem."""
         if len(text) > MAX_CHARS:
             self.add(None, f"found {len(text)} characters; allowed: at most {MAX_CHARS}")
             return None
-        depth = 0
-        for number, event in enumerate(yaml.parse(text, Loader=_Loader)):
-            depth += isinstance(event, yaml.CollectionStartEvent) - isinstance(event, yaml.CollectionEndEvent)
-            if depth > MAX_DEPTH or number > MAX_EVENTS:
-                if depth > MAX_DEPTH:
-                    limit = f"deeper than {MAX_DEPTH} levels"
-                else:
-                    limit = f"more than {MAX_EVENTS} items"
-                self.add(event.start_mark, f"found {limit}; this file is a small tree: remove what does not belong")
-                return None
-            if isinstance(event, yaml.AliasEvent):
-                self._refuse(event, f"the alias *{event.anchor}", "write the value out")
-            elif isinstance(event, (yaml.ScalarEvent, yaml.CollectionStartEvent)):
-                if event.anchor is not None:
-                    self._refuse(event, f"the anchor &{event.anchor}", "remove it")
-                if event.tag is not None:
-                    self._refuse(event, f"the tag {shown(event.tag)}", "remove it")
-            if isinstance(event, yaml.ScalarEvent) and event.style is None and event.value.startswith(_CURLY_QUOTES):
-                self.add(event.start_mark, f'found {shown(event.value)} in curly quotes; write straight ones: "')
+        self._check_events(text)
         if self.problems:
             return None
+
         root = yaml.compose(text, Loader=_Loader)
         if isinstance(root, yaml.MappingNode):
             return root
@@ -193,72 +190,109 @@ class _Reader:
             self.add(root.start_mark, f"found {_node_shown(root)}; allowed: {allowed_here}")
         return None
 
+    def _check_events(self, text: str) -> None:
+        """Check the size limits, and reject unsupported YAML features, on the parser's flat event stream."""
+        depth = 0
+        for index, event in enumerate(yaml.parse(text, Loader=_Loader)):
+            if isinstance(event, yaml.CollectionStartEvent):
+                depth += 1
+            elif isinstance(event, yaml.CollectionEndEvent):
+                depth -= 1
+
+            if depth > MAX_DEPTH:
+                self.add(event.start_mark, f"found nesting deeper than {MAX_DEPTH} levels; remove the extra levels")
+                return
+            if index > MAX_EVENTS:
+                self.add(
+                    event.start_mark, f"found more than {MAX_EVENTS} items; remove everything that is not a setting"
+                )
+                return
+
+            if isinstance(event, yaml.AliasEvent):
+                self._refuse(event, f"the alias *{event.anchor}", "write the value out")
+            elif isinstance(event, (yaml.ScalarEvent, yaml.CollectionStartEvent)):
+                if event.anchor is not None:
+                    self._refuse(event, f"the anchor &{event.anchor}", "remove it")
+                if event.tag is not None:
+                    self._refuse(event, f"the tag {shown(event.tag)}", "remove it")
+            if isinstance(event, yaml.ScalarEvent) and event.style is None and event.value.startswith(_CURLY_QUOTES):
+                self.add(event.start_mark, f'found {shown(event.value)} in curly quotes; write straight ones: "')
+
     def _refuse(self, event: yaml.Event, found: str, remedy: str) -> None:
         self.add(event.start_mark, f"found {found}; allowed: plain values only, {remedy}")
 
     def is_version(self, root: yaml.MappingNode, section: type[Section], name: str) -> bool:
         """Return whether the document has the right version. If not, this is the only problem."""
-        kind = get_type_hints(section, include_extras=True)[name]
+        field_type = get_type_hints(section, include_extras=True)[name]
         node = next((value for key, value in root.value if key.value == name), None)
         if node is None:
-            self.add(root.start_mark, f"{name}: missing; add '{name}: {allowed(msgspec.json.schema(kind))}'")
+            self.add(root.start_mark, f"{name}: missing; add '{name}: {allowed(msgspec.json.schema(field_type))}'")
         else:
-            self._value(node, kind, name)
+            self._value(node, field_type, name)
         return not self.problems
 
     def section(self, nodes: Sequence[yaml.MappingNode], section: type[AnySection], prefix: str) -> AnySection | None:
         """Build the section from all mappings that give fields of it, or return None after adding problems."""
-        kinds = get_type_hints(section, include_extras=True)
+        field_types = get_type_hints(section, include_extras=True)
         values: dict[str, object] = {}
-        parts: dict[str, list[yaml.MappingNode]] = {}
-        before = len(self.problems)
-        for key, name, value in (entry for node in nodes for entry in self._entries(node, section, prefix)):
-            path = f"{prefix}{name}"
-            if _is_section(kinds[name]) and isinstance(value, yaml.MappingNode):
-                parts.setdefault(name, []).append(value)
-            elif name in values:
-                self._twice(path, self.marks[path], key.start_mark)
-            else:
-                values[name] = self._field(value, kinds[name], path)
-            self.marks.setdefault(path, key.start_mark)
-        for name, mappings in parts.items():
-            values[name] = self.section(mappings, kinds[name], f"{prefix}{name}.")
-        for each in fields(section):
-            if each.default is MISSING and each.name not in values:
-                wanted = allowed(msgspec.json.schema(kinds[each.name]))
-                self.add(nodes[0].start_mark, f"{prefix}{each.name}: missing; allowed: {wanted}")
-        if len(self.problems) > before:
+        subsections: dict[str, list[yaml.MappingNode]] = {}
+        num_earlier_problems = len(self.problems)
+
+        for node in nodes:
+            for key, name, value in self._entries(node, section, prefix):
+                path = f"{prefix}{name}"
+                if _is_section(field_types[name]) and isinstance(value, yaml.MappingNode):
+                    subsections.setdefault(name, []).append(value)
+                elif name in values:
+                    self._twice(path, self.marks[path], key.start_mark)
+                else:
+                    values[name] = self._field(value, field_types[name], path)
+                self.marks.setdefault(path, key.start_mark)
+
+        for name, mappings in subsections.items():
+            values[name] = self.section(mappings, field_types[name], f"{prefix}{name}.")
+        for declared in fields(section):
+            if declared.default is MISSING and declared.name not in values:
+                expected = allowed(msgspec.json.schema(field_types[declared.name]))
+                self.add(nodes[0].start_mark, f"{prefix}{declared.name}: missing; allowed: {expected}")
+        if len(self.problems) > num_earlier_problems:
             return None
-        built = section(**{**section.implied(values), **values})
-        for name, problem in built.problems():
-            near = self.marks.get(f"{prefix}{name.partition('.')[0]}", nodes[0].start_mark)
-            self.add(self.marks.get(f"{prefix}{name}", near), f"{prefix}{name}: {problem}")
-        return built
+
+        parsed = section(**{**section.implied(values), **values})
+        for name, problem in parsed.problems():
+            parent_mark = self.marks.get(f"{prefix}{name.partition('.')[0]}", nodes[0].start_mark)
+            self.add(self.marks.get(f"{prefix}{name}", parent_mark), f"{prefix}{name}: {problem}")
+        return parsed
 
     def _entries(
         self, node: yaml.MappingNode, section: type[Section], prefix: str
     ) -> Iterator[tuple[yaml.Node, str, yaml.Node]]:
         """Yield key, field and value for each valid key. ``a.b: 1`` gives the field ``a`` the value ``{b: 1}``."""
-        kinds = get_type_hints(section)
+        field_types = get_type_hints(section)
         seen: dict[str, yaml.Mark] = {}
         for key, value in node.value:
             if not isinstance(key, yaml.ScalarNode):
-                found = f"found {_node_shown(key)} as a field name; allowed: {', '.join(kinds)}"
-                self.add(key.start_mark, f"{prefix or 'the document'}: {found}")
+                problem = f"found {_node_shown(key)} as a field name; allowed: {', '.join(field_types)}"
+                self.add(key.start_mark, f"{prefix or 'the document'}: {problem}")
                 continue
+
             text: str = key.value
-            path = f"{prefix}{text if text.replace('.', '_').isidentifier() and len(text) <= 64 else shown(text)}"
+            if text.replace(".", "_").isidentifier() and len(text) <= 64:
+                path = f"{prefix}{text}"
+            else:
+                path = f"{prefix}{shown(text)}"
+
             name, _, rest = text.partition(".")
             if text in seen:
                 self._twice(path, seen[text], key.start_mark)
-            elif text in kinds:
+            elif text in field_types:
                 yield key, text, value
-            elif rest and _is_section(kinds.get(name)):
-                inner = yaml.ScalarNode(key.tag, rest, key.start_mark)
-                yield key, name, yaml.MappingNode(node.tag, [(inner, value)], key.start_mark)
+            elif rest and _is_section(field_types.get(name)):
+                nested_key = yaml.ScalarNode(key.tag, rest, key.start_mark)
+                yield key, name, yaml.MappingNode(node.tag, [(nested_key, value)], key.start_mark)
             else:
-                found = f"unknown field with value {_node_shown(value)}"
-                self.add(key.start_mark, f"{path}: {found}; {_hint(text, section)}")
+                problem = f"unknown field with value {_node_shown(value)}"
+                self.add(key.start_mark, f"{path}: {problem}; {_hint(text, section)}")
             seen.setdefault(text, key.start_mark)
 
     def _twice(self, path: str, first: yaml.Mark, second: yaml.Mark) -> None:
@@ -266,48 +300,52 @@ class _Reader:
 
     def _field(self, node: yaml.Node, kind: type, path: str) -> object:
         """Return the value of one field, or None after adding a problem."""
-        item = next(iter(get_args(kind)), None)
-        if _is_section(item):  # tuple[item, ...]
+        item_type = next(iter(get_args(kind)), None)
+        if _is_section(item_type):  # tuple[item, ...]
             if isinstance(node, yaml.SequenceNode):
-                return tuple(self._field(each, item, f"{path}[{n}]") for n, each in enumerate(node.value, 1))
-            wanted = f"a list of mappings of {', '.join(get_type_hints(item))}"
+                return tuple(
+                    self._field(item_node, item_type, f"{path}[{position}]")
+                    for position, item_node in enumerate(node.value, 1)
+                )
+            expected = f"a list of mappings of {', '.join(get_type_hints(item_type))}"
         elif not _is_section(kind):
             return self._value(node, kind, path)
         elif isinstance(node, yaml.MappingNode):
             return self.section([node], kind, f"{path}.")
         else:
-            wanted = f"a mapping of {', '.join(get_type_hints(kind))}; remove the line for the defaults"
-        self.add(node.start_mark, f"{path}: found {_node_shown(node)}; allowed: {wanted}")
+            expected = f"a mapping of {', '.join(get_type_hints(kind))}; remove the line for the defaults"
+        self.add(node.start_mark, f"{path}: found {_node_shown(node)}; allowed: {expected}")
         return None
 
     def _value(self, node: yaml.Node, kind: type, path: str) -> object:
-        found = _node_shown(node)
+        value_text = _node_shown(node)
         schema = msgspec.json.schema(kind)
         if isinstance(node, yaml.ScalarNode) and is_nothing(node.value) and {"type": "null"} in schema.get("anyOf", ()):
             return None
         try:
             if not isinstance(node, yaml.MappingNode):
                 value = _Loader("").construct_object(node, deep=True)
-                found = shown(value)
+                value_text = shown(value)
                 try:
                     return msgspec.convert(value, kind)
                 except msgspec.ValidationError:
                     return msgspec.convert(_meant(node, value, path, schema), kind)
         except (msgspec.ValidationError, yaml.constructor.ConstructorError, ValueError):
             pass  # ValueError: thousands of digits
-        self.add(node.start_mark, f"{path}: found {found}; allowed: {allowed(schema, path)}")
+        self.add(node.start_mark, f"{path}: found {value_text}; allowed: {allowed(schema, path)}")
         return None
 
 
 def _meant(node: yaml.Node, value: Any, name: str, schema: JsonSchema) -> object:
     """Return what the node means for a field with this schema, or else its ``value`` in YAML."""
     if isinstance(node, yaml.SequenceNode) and "items" in schema:
-        return [_meant(*pair, name, schema["items"]) for pair in zip(node.value, value, strict=True)]
+        items = zip(node.value, value, strict=True)
+        return [_meant(item_node, item_value, name, schema["items"]) for item_node, item_value in items]
     if isinstance(node, yaml.ScalarNode):
-        found = meant(node.value, name, schema)
-    else:
-        found = None
-    return value if found is None else found
+        parsed = meant(node.value, name, schema)
+        if parsed is not None:
+            return parsed
+    return value
 
 
 def _node_shown(node: yaml.Node) -> str:
@@ -317,6 +355,7 @@ def _node_shown(node: yaml.Node) -> str:
         return "a list"
     text = shown(node.value)
     is_plain = isinstance(node, yaml.ScalarNode) and node.style is None
-    if is_plain and node.value and text[1:-1] == node.value:
-        return text[1:-1]
+    unquoted = text[1:-1]
+    if is_plain and node.value and unquoted == node.value:
+        return unquoted
     return text

@@ -59,8 +59,11 @@ def number(text: str, unit: str | None = None) -> float | None:
 
 def whole_number(text: str, unit: str | None = None) -> int | None:
     """Like ``number``, for a whole one. In many countries ``1.000`` is a thousand, so it is not read."""
-    if _is(_DURATION, text) and (found := number(text, unit)) is not None:
-        return int(found) if found.is_integer() else None
+    if _is(_DURATION, text):
+        duration = number(text, unit)
+        if duration is not None:
+            return int(duration) if duration.is_integer() else None
+
     if not _is(_NUMBER, text) or _is(r"[1-9][0-9]{0,2}\.000", text):
         return None
     exact = _exact(text)
@@ -80,16 +83,20 @@ def unit_of(name: str, schema: JsonSchema) -> str | None:
     """Return the unit of a field with this JSON Schema. A unit of time stands last in its name."""
     if schema.get("type") != "number":
         return None
-    last = re.split(r"[._]", name)[-1]
-    if last in _SECONDS:
-        return last
+    suffix = re.split(r"[._]", name)[-1]
+    if suffix in _SECONDS:
+        return suffix
     return "%" if schema.get("exclusiveMaximum") == 1 else None
 
 
 def meant(text: str, name: str, schema: JsonSchema) -> object:
     """Return what the text means for the field with this name and JSON Schema, or None. Limits are not checked."""
     if "anyOf" in schema:
-        return next((found for each in schema["anyOf"] if (found := meant(text, name, each)) is not None), None)
+        for option in schema["anyOf"]:
+            value = meant(text, name, option)
+            if value is not None:
+                return value
+        return None
     if "enum" in schema:
         return _names(schema).get(text.strip().lower())
     if re.match(r"\s*[-+]?0[0-9]", text):  # 010 is eight in YAML 1.1
@@ -106,7 +113,7 @@ def meant(text: str, name: str, schema: JsonSchema) -> object:
 
 def _names(schema: JsonSchema) -> dict[str, object]:
     """Return the values of an enum by the words for them."""
-    names = {str(each): each for each in schema["enum"]}
+    names = {str(value): value for value in schema["enum"]}
     if "warning" in names:
         return {**names, "warn": "warning"}
     return names
@@ -115,9 +122,12 @@ def _names(schema: JsonSchema) -> dict[str, object]:
 def with_spellings(name: str, schema: JsonSchema) -> JsonSchema:
     """Return the JSON Schema of a field that also accepts the texts that ``meant`` and ``is_nothing`` read."""
     choices = []
-    for each in schema.get("anyOf", [schema]):
-        choices.append({**each, "items": with_spellings(name, each["items"])} if "items" in each else each)
-        if pattern := _pattern(name, each):
+    for option in schema.get("anyOf", [schema]):
+        if "items" in option:
+            choices.append({**option, "items": with_spellings(name, option["items"])})
+        else:
+            choices.append(option)
+        if pattern := _pattern(name, option):
             choices.append({"type": "string", "pattern": rf"^\s*(?:{pattern})\s*$"})
     if len(choices) > 1:
         return {"anyOf": choices}
@@ -131,8 +141,12 @@ def _pattern(name: str, schema: JsonSchema) -> str:
         return _any_case(_SWITCH)
     if schema.get("type") == "null":
         return _any_case(_NOTHING)
-    if unit := unit_of(name, schema):
-        return f"{_NUMBER}|{_PERCENT if unit == '%' else _DURATION}"
+
+    unit = unit_of(name, schema)
+    if unit == "%":
+        return f"{_NUMBER}|{_PERCENT}"
+    if unit:
+        return f"{_NUMBER}|{_DURATION}"
     if schema.get("type") in ("integer", "number"):
         return _NUMBER
     return ""

@@ -31,24 +31,24 @@ _WITHOUT: Final = (
     (
         "checkpoint",
         "replication_jump replication_chunk_size skip_replication_if_hsdp",
-        "the copies of a state go to other failure domains, and replicas count as copies",
+        "snapshots are copied to other failure domains, and replicas count as copies",
     ),
-    ("checkpoint", "run_id", "files belong to the run that --rdzv-id names"),
-    ("checkpoint", "verify_integrity", "every state is checked when it is read"),
-    ("checkpoint", "pin_memory", "the memory for copies from a GPU is pinned where that is possible"),
+    ("checkpoint", "run_id", "checkpoints belong to the run that --rdzv-id names"),
+    ("checkpoint", "verify_integrity", "snapshots and checkpoints are always verified when they are read"),
+    ("checkpoint", "pin_memory", "host memory for copies from a GPU is pinned whenever possible"),
     (
         "replay",
         "layer_index rotate_layers broadcast_src deterministic synchronize_rng capture_inputs_by_value scale_factors "
         "compare_parameter_state embedding_check_interval hidden_check_interval output_check_interval "
         "optimizer_check_interval",
-        "the modules are replayed in turn, and every captured state is compared",
+        "the modules are replayed in turn, and every snapshot is compared",
     ),
     (
         "replay",
         "straggler_min_slowdown_ms enable_temporal temporal_window_size temporal_min_samples temporal_slowdown_ratio "
         "temporal_threshold_sigma dataloader_latency_threshold_s dataloader_min_slowdown_ratio "
         "dataloader_confirmation_rounds",
-        "ranks are compared with their equals, by detection.straggler",
+        "each rank's speed is compared with its peers, as configured by detection.straggler",
     ),
     (
         "replay",
@@ -74,33 +74,55 @@ def translate(text: str, *, source: str) -> tuple[Policy, list[str]]:
     try:
         document = msgspec.toml.decode(re.sub(r"\r\n?", "\n", text))
     except (ValueError, RecursionError, msgspec.DecodeError) as error:
-        raise ConfigError(f"policy {source}: not TOML: {error}; correct that place") from error
-    given: dict[str, Any] = {}
+        raise ConfigError(f"policy {source}: not TOML: {error}; fix the syntax error") from error
+
+    settings: dict[str, Any] = {}
     for name, value in document.items():
-        is_table = name in _TABLES and isinstance(value, dict)
-        given |= {f"{name}.{inner}": each for inner, each in value.items()} if is_table else {name: value}
-    problems = [problem for name, value in given.items() if (problem := _problem(name, value))]
-    if "schema_version" not in given:
-        problems.insert(0, "schema_version: missing; add 'schema_version = 1' above the first table")
+        if name in _TABLES and isinstance(value, dict):
+            settings |= {f"{name}.{key}": item for key, item in value.items()}
+        else:
+            settings[name] = value
+
+    _validate(settings, source)
+    notes = _describe_ignored_fields(settings)
+    notes += _settle_files(settings)
+    return _build_policy(settings), notes
+
+
+def _validate(settings: dict[str, Any], source: str) -> None:
+    problems = []
+    if "schema_version" not in settings:
+        problems.append("schema_version: missing; add 'schema_version = 1' above the first table")
+    for name, value in settings.items():
+        if problem := _problem(name, value):
+            problems.append(problem)
+
     if problems:
-        head = f"policy {source}: {counted(len(problems), 'problem')}"
-        raise ConfigError("\n  ".join([head, *problems[:MAX_REPORTED]]))
-    notes = [
-        f"no counterpart for {', '.join(name for name in given if INSTEAD.get(name) == how)}: {how}"
-        for how in dict.fromkeys(INSTEAD[name] for name in given if name in INSTEAD)
-    ]
+        heading = f"policy {source}: {counted(len(problems), 'problem')}"
+        raise ConfigError("\n  ".join([heading, *problems[:MAX_REPORTED]]))
+
+
+def _describe_ignored_fields(settings: dict[str, Any]) -> list[str]:
+    names_by_reason: dict[str, list[str]] = {}
+    for name in settings:
+        if name in INSTEAD:
+            names_by_reason.setdefault(INSTEAD[name], []).append(name)
+    return [f"no counterpart for {', '.join(names)}: {reason}" for reason, names in names_by_reason.items()]
+
+
+def _build_policy(settings: dict[str, Any]) -> Policy:
     tree: dict[str, Any] = {}
-    notes += _settle_files(given)
-    for name, value in given.items():
+    for name, value in settings.items():
         for path in COUNTERPARTS.get(name, ()):
-            *sections, last = path.split(".")
+            *section_names, field_name = path.split(".")
             section = tree
-            for each in sections:
-                section = section.setdefault(each, {})
-            section[last] = value
-    if _FLUSH in given:
+            for section_name in section_names:
+                section = section.setdefault(section_name, {})
+            section[field_name] = value
+
+    if _FLUSH in settings:
         tree["checkpoint"]["durable"]["interval_s"] = None
-    return msgspec.convert(tree, Policy), notes
+    return msgspec.convert(tree, Policy)
 
 
 def _problem(name: str, value: object) -> str | None:
@@ -110,21 +132,25 @@ def _problem(name: str, value: object) -> str | None:
         return f"{name}: found {shown(value)}; allowed: a table, [{name}]"
     if name == "adapter":  # without it, a part of the program's state might be lost in silence
         return (
-            f"adapter: found {shown(value)}, but adapters of LM Resiliency have another interface. Remove the line, "
-            "since most programs need none; or name an adapter for lmres in a YAML policy"
+            f"adapter: found {shown(value)}, but LM Resiliency adapters are not compatible with lmres. Remove the "
+            "line, since most programs need no adapter, or name an lmres adapter in a YAML policy"
         )
     if name not in COUNTERPARTS:
         hint = nearest_name(name, [*COUNTERPARTS, *INSTEAD])
         return f"{shown(name)}: unknown field with value {shown(value)}; {hint}"
-    kind: type = Policy
-    for each in COUNTERPARTS[name][-1].split("."):
-        kind = get_type_hints(kind, include_extras=True)[each]
+
+    field_type: type = Policy
+    for field_name in COUNTERPARTS[name][-1].split("."):
+        field_type = get_type_hints(field_type, include_extras=True)[field_name]
     try:
-        msgspec.convert(value, kind)
+        msgspec.convert(value, field_type)
     except msgspec.ValidationError:
-        schema = msgspec.json.schema(kind)
-        wanted = allowed(next(each for each in schema.get("anyOf", [schema]) if each.get("type") != "null"))
-        return f"{name}: found {shown(value)}; allowed: {'0, or ' if name == _FLUSH else ''}{wanted}"
+        schema = msgspec.json.schema(field_type)
+        options = schema.get("anyOf", [schema])
+        expected = allowed(next(option for option in options if option.get("type") != "null"))
+        if name == _FLUSH:
+            expected = f"0, or {expected}"
+        return f"{name}: found {shown(value)}; allowed: {expected}"
     return None
 
 

@@ -22,16 +22,20 @@ class Opinion:
 
 def judge(groups: Sequence[Sequence[int]]) -> Opinion:
     """Judge ``groups``, which hold the ranks that agree with each other. There are at least two groups."""
-    ordered = sorted((tuple(sorted(group)) for group in groups if group), key=lambda g: (-len(g), g))
-    total = sum(map(len, ordered))
-    if total < 3 or 2 * len(ordered[0]) <= total:
+    by_size = [tuple(sorted(group)) for group in groups if group]
+    by_size.sort(key=lambda group: (-len(group), group))
+    total = sum(map(len, by_size))
+    if total < 3 or 2 * len(by_size[0]) <= total:
         return Opinion(wrong=(), right=())
-    return Opinion(wrong=tuple(sorted(rank for group in ordered[1:] for rank in group)), right=ordered[0])
+
+    majority, *minorities = by_size
+    outvoted = sorted(rank for group in minorities for rank in group)
+    return Opinion(wrong=tuple(outvoted), right=majority)
 
 
 def ranks(numbers: Sequence[int]) -> str:
     """Format ranks as words: "rank 1", "ranks 0 and 2"."""
-    named = [str(n) for n in numbers]
-    if len(named) == 1:
-        return f"rank {named[0]}"
-    return f"ranks {', '.join(named[:-1])} and {named[-1]}"
+    labels = [str(rank) for rank in numbers]
+    if len(labels) == 1:
+        return f"rank {labels[0]}"
+    return f"ranks {', '.join(labels[:-1])} and {labels[-1]}"

@@ -81,9 +81,9 @@ _ROWS: tuple[tuple[ErrorSource, tuple[str, ...]], ...] = (
         ),
     ),
 )
-_TABLE = tuple((source, re.compile("|".join(words), re.IGNORECASE)) for source, words in _ROWS)
+_TABLE = tuple((source, re.compile("|".join(patterns), re.IGNORECASE)) for source, patterns in _ROWS)
 
 
 def source_of(message: str) -> ErrorSource | None:
     """Return where the error with this message comes from; None if it is no error of a device or of NCCL."""
-    return next((source for source, words in _TABLE if words.search(message)), None)
+    return next((source for source, pattern in _TABLE if pattern.search(message)), None)

@@ -95,27 +95,32 @@ class FaultFinding:
     blames: bool = True
 
 
+def _exception_summary(type_name: str, message: str) -> str:
+    lines = message.strip().splitlines()
+    if not lines:
+        return type_name
+
+    first_line = lines[0][:300]
+    if type_name.startswith("lmres.errors."):  # its message is complete without the type
+        return first_line
+    return f"{type_name}: {first_line}"
+
+
 def classify_exception(*, type_name: str, message: str, out_of_memory: str = "") -> FaultFinding:
     """Classify an exception by its qualified name (without ``builtins.``) and its ``str()``.
 
     ``out_of_memory``: how the kernel ended the data loader's worker that the message names (``killed_loader``)."""
-    line = message.strip().splitlines()[0][:300] if message.strip() else ""
-    ours = type_name.startswith("lmres.errors.")  # its message is complete without the type
-    if ours and line:
-        detail = line
-    elif line:
-        detail = f"{type_name}: {line}"
-    else:
-        detail = type_name
-    short = type_name.rsplit(".", 1)[-1]
+    detail = _exception_summary(type_name, message)
+    class_name = type_name.rsplit(".", 1)[-1]
+
     if out_of_memory:
         detail = f"a worker of the data loader was killed: {out_of_memory}; {detail}"[:400]
-    if out_of_memory or type_name == "MemoryError" or short == "OutOfMemoryError":
+    if out_of_memory or type_name == "MemoryError" or class_name == "OutOfMemoryError":
         return FaultFinding(failure_class="out_of_memory", weight="primary", detail=detail)
     if is_address_in_use(message):
         detail += "; give the program a free port, or end the process that has this one"
         return FaultFinding(failure_class="user_exception", weight="primary", detail=detail)
-    if type_name in _CONNECTION_TYPES or short in {"DistNetworkError", "DistStoreError"}:
+    if type_name in _CONNECTION_TYPES or class_name in {"DistNetworkError", "DistStoreError"}:
         return FaultFinding(failure_class="unknown", weight="secondary", detail=detail)
     if type_name == DESYNC_TYPE:
         weight: Weight = "secondary" if message.endswith(NO_MAJORITY) else "primary"
@@ -127,9 +132,10 @@ def classify_exception(*, type_name: str, message: str, out_of_memory: str = "")
     if (source := source_of(message)) is not None:
         failure_class, weight = _BY_SOURCE[source]
         return FaultFinding(failure_class=failure_class, weight=weight, detail=detail)
+
     is_wrapped = type_name == "lmres.errors.ResumeError" and _OF_TORCH.search(message) is not None
-    distributed = is_wrapped or short in {"DistBackendError", "DistError", "RuntimeError"}
-    if distributed and _CONNECTION.search(message):
+    may_be_distributed = is_wrapped or class_name in {"DistBackendError", "DistError", "RuntimeError"}
+    if may_be_distributed and _CONNECTION.search(message):
         return FaultFinding(failure_class="unknown", weight="secondary", detail=detail)
     if type_name in _RESUME_TYPES:
         return FaultFinding(failure_class="unknown", weight="primary", detail=detail)
@@ -187,7 +193,7 @@ def classify_exit(status: int, *, out_of_memory: str = "") -> FaultFinding:
     if out_of_memory:
         return FaultFinding(failure_class="out_of_memory", weight="primary", detail=out_of_memory)
     if status < 0:
-        name = next((each.name for each in signal.Signals if each == -status), f"signal {-status}")
+        name = next((sig.name for sig in signal.Signals if sig == -status), f"signal {-status}")
         weight: Weight = "ambiguous" if -status in (signal.SIGABRT, signal.SIGPIPE) else "primary"
         return FaultFinding(failure_class="process_crash", weight=weight, detail=f"killed by {name}")
     return FaultFinding(failure_class="process_crash", weight="ambiguous", detail=f"exit code {status}")

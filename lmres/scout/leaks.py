@@ -33,11 +33,15 @@ class MemoryHistory:
     def add(self, step: int, sizes: Mapping[Hashable, int]) -> None:
         """Note the bytes of each living process after this step."""
         self._seen.append(frozenset(sizes))
-        self._samples = {process: self._samples.get(process, []) for process in frozenset().union(*self._seen)}
+        recent_processes = frozenset().union(*self._seen)
+        self._samples = {process: self._samples.get(process, []) for process in recent_processes}
+
         for process, size in sizes.items():
             samples = self._samples[process]
-            if len(samples) > 1 and samples[-1].step - samples[-2].step <= (step - samples[0].step) / _MAX_SAMPLES:
-                samples.pop()
+            if len(samples) > 1:
+                min_spacing = (step - samples[0].step) / _MAX_SAMPLES
+                if samples[-1].step - samples[-2].step <= min_spacing:
+                    samples.pop()
             samples.append(_Sample(step, size))
             if len(samples) > _MAX_SAMPLES:
                 del samples[1:-1:2]
@@ -57,6 +61,6 @@ def _is_steady(samples: list[_Sample]) -> bool:
     first = samples[0]
     last = samples[-1]
     middle = min(samples, key=lambda sample: abs(2 * sample.step - first.step - last.step))
-    grown = last.size - first.size
-    least_half = min(middle.size - first.size, last.size - middle.size)
-    return last.step > first.step and grown > LEAST_SHARE * first.size and least_half >= LEAST_IN_HALF * grown
+    growth = last.size - first.size
+    slower_half_growth = min(middle.size - first.size, last.size - middle.size)
+    return last.step > first.step and growth > LEAST_SHARE * first.size and slower_half_growth >= LEAST_IN_HALF * growth

@@ -19,12 +19,18 @@ from itertools import pairwise
 from statistics import median
 from typing import Literal, NamedTuple
 
-HISTORY, RECENT = 64, 16
-"""The steps from which the noise and the level are taken."""
-PATIENCE, LONGEST = 32, 256
-"""The steps for which the loss must stay high after its last turn, and after which any episode is the new level."""
-LEAD, MARGIN = 8, 2
-"""An episode may have begun so many steps before it is noticed, and its cause so many more."""
+HISTORY = 64
+"""Number of steps from which the noise is estimated."""
+RECENT = 16
+"""Number of recent steps from which the level is estimated."""
+PATIENCE = 32
+"""Number of steps for which the loss must stay high after its last turn."""
+LONGEST = 256
+"""Number of steps after which any episode becomes the new level."""
+LEAD = 8
+"""An episode may have begun this many steps before it is noticed."""
+MARGIN = 2
+"""The cause of an episode may precede it by this many steps."""
 NEWS = {"spike": (1000, 2), "shift": (10_000, 10)}
 """After a message, another needs so many steps, or so many times the loss."""
 WILD = 5
@@ -72,26 +78,27 @@ class SpikeJudge:
             self.episode = []
             self.far = 0.0
         self.rate = rate
-        is_wild = update > WILD * self.top_update > 0
+
+        is_outlier_update = self.top_update > 0 and update > WILD * self.top_update
         if not self.episode:
-            if not (self.far and (is_wild or self._is_far(loss))):
+            starts_episode = self.far != 0 and (is_outlier_update or self._is_far(loss))
+            if not starts_episode:
                 self.quiet += 1
                 self._learn(step, [loss], update)
                 return None
-            self.is_wild = False
-            while len(self.episode) < LEAD and self.calm[-1] > self.level + self.far / 2:
-                self.episode.insert(0, self.calm.pop())
+            self._start_episode()
+
         self.episode.append(loss)
-        self.is_wild |= is_wild
-        found = None if (is_back := self._is_back()) else self._high_loss(step)
-        if is_back or len(self.episode) >= LONGEST or (found is not None and found.kind == "spike"):
-            if sum(map(self._is_far, self.episode)) >= LEAD // 2:
-                self.quiet = max(-2 * LONGEST, min(0, self.quiet) - 2 * len(self.episode))
-            last = self.episode[len(self.episode) // 2 :]
-            self.episode = []
-            self.calm = self.calm if is_back else []
-            self._learn(0, last[-HISTORY:], update)
-        return found
+        self.is_wild |= is_outlier_update
+        if self._is_back():
+            self._end_episode(update, has_recovered=True)
+            return None
+
+        anomaly = self._high_loss(step)
+        is_spike = anomaly is not None and anomaly.kind == "spike"
+        if is_spike or len(self.episode) >= LONGEST:
+            self._end_episode(update, has_recovered=False)
+        return anomaly
 
     def blown_up(self, step: int) -> HighLoss | None:
         """Return the spike that has led to NaN in this step, if there is one."""
@@ -103,56 +110,81 @@ class SpikeJudge:
     def is_news(self, found: HighLoss) -> bool:
         """Return whether to tell people: not if they have lately heard of a loss that was nearly as high."""
         steps, factor = NEWS[found.kind]
-        if found.step < self.told[0] + steps and found.loss < factor * self.told[1]:
+        reported_step, reported_loss = self.told
+        if found.step < reported_step + steps and found.loss < factor * reported_loss:
             return False
-        self.told = found.step, found.loss
+        self.told = (found.step, found.loss)
         return True
 
+    def _start_episode(self) -> None:
+        self.is_wild = False
+        while len(self.episode) < LEAD and self.calm[-1] > self.level + self.far / 2:
+            self.episode.insert(0, self.calm.pop())
+
+    def _end_episode(self, update: float, *, has_recovered: bool) -> None:
+        num_outliers = sum(1 for loss in self.episode if self._is_far(loss))
+        if num_outliers >= LEAD // 2:
+            self.quiet = max(-2 * LONGEST, min(0, self.quiet) - 2 * len(self.episode))
+
+        second_half = self.episode[len(self.episode) // 2 :]
+        self.episode = []
+        if not has_recovered:
+            self.calm = []
+        self._learn(0, second_half[-HISTORY:], update)
+
     def _learn(self, step: int, losses: list[float], update: float) -> None:
-        calm = (self.calm + losses)[-HISTORY:]
-        self.calm = calm
+        history = (self.calm + losses)[-HISTORY:]
+        self.calm = history
         self.top_update = max(self.top_update, update)
         self.top_rate = max(self.top_rate, self.rate)
-        if len(calm) < RECENT:
+        if len(history) < RECENT:
             self.far = 0.0
         elif step % LEAD == 0 or not self.far:
-            self.level = min(median(calm), median(calm[-RECENT:]))
+            self.level = min(median(history), median(history[-RECENT:]))
             self.top_level = max(self.top_level, self.level)
-            noise = _noise(calm)
-            stair = median(calm[-LEAD:]) - median(calm[-2 * LEAD : -LEAD])
-            if stair > max(2.5 * noise, self.level / 10):
+            noise = _noise(history)
+            recent_jump = median(history[-LEAD:]) - median(history[-2 * LEAD : -LEAD])
+            if recent_jump > max(2.5 * noise, self.level / 10):
                 self.quiet = min(0, self.quiet)
             # A loss that is not positive has no scale. One that has nearly vanished keeps that of its beginning.
-            self.far = max(6 * noise, self.level / 5, self.top_level / 50) if self.level > 0 else 0.0
+            if self.level > 0:
+                self.far = max(6 * noise, self.level / 5, self.top_level / 50)
+            else:
+                self.far = 0.0
 
     def _is_far(self, loss: float) -> bool:
         return not min(self.level / 2, self.level - self.far) <= loss <= self.level + self.far
 
     def _is_back(self) -> bool:
-        last = self.episode[-min(PATIENCE, max(3, len(self.episode) // 2)) :]
-        is_near = self.level / 2 <= median(last) <= self.level + self.far * NEAR
-        return len(self.episode) > len(last) and is_near and not any(map(self._is_far, last[-3:]))
+        window = min(PATIENCE, max(3, len(self.episode) // 2))
+        recent = self.episode[-window:]
+        is_near = self.level / 2 <= median(recent) <= self.level + self.far * NEAR
+        return len(self.episode) > len(recent) and is_near and not any(map(self._is_far, recent[-3:]))
 
     def _high_loss(self, step: int) -> HighLoss | None:
         losses = self.episode
         if len(losses) < PATIENCE or len(losses) % LEAD:
             return None
-        before, now = (median(part) - self.level for part in (losses[-PATIENCE:-RECENT], losses[-RECENT:]))
-        if now <= max(self.far * NEAR, 0.6 * before):  # it is on its way back
+
+        earlier_excess = median(losses[-PATIENCE:-RECENT]) - self.level
+        excess = median(losses[-RECENT:]) - self.level
+        if excess <= max(self.far * NEAR, 0.6 * earlier_excess):  # the loss is recovering
             return None
-        (turn, rises), first = _turns(losses, self.far / 2), step - len(losses) + 1
-        times = [abs(loss - self.level) / self.level + 1 for loss in losses]
-        is_high = max(median(times[at : at + 5]) for at in range(len(times) - 4)) > HIGH
-        is_rare = rises <= 1 and self.quiet > 1.25 * max(PATIENCE, turn)
-        if self.is_wild or (turn and ((is_high and is_rare) or max(times) > HUGE)):
-            is_due = len(losses) >= min(turn + PATIENCE, LONGEST)
-            if not is_due:
+
+        last_turn, num_rises = _turns(losses, self.far / 2)
+        first_step = step - len(losses) + 1
+        ratios = [abs(loss - self.level) / self.level + 1 for loss in losses]
+        is_high = max(median(ratios[i : i + 5]) for i in range(len(ratios) - 4)) > HIGH
+        is_rare = num_rises <= 1 and self.quiet > 1.25 * max(PATIENCE, last_turn)
+        has_spike_shape = last_turn > 0 and ((is_high and is_rare) or max(ratios) > HUGE)
+
+        if self.is_wild or has_spike_shape:
+            if len(losses) < min(last_turn + PATIENCE, LONGEST):
                 return None
-            return HighLoss("spike", first, first + turn, self.level, self.level + now)
-        is_due = len(losses) >= 2 * PATIENCE and now > self.far / 2
-        if not is_due:
-            return None
-        return HighLoss("shift", first, first, self.level, self.level + now)
+            return HighLoss("spike", first_step, first_step + last_turn, self.level, self.level + excess)
+        if len(losses) >= 2 * PATIENCE and excess > self.far / 2:
+            return HighLoss("shift", first_step, first_step, self.level, self.level + excess)
+        return None
 
 
 def _noise(losses: list[float]) -> float:
@@ -164,19 +196,23 @@ def _turns(losses: list[float], least: float) -> tuple[int, int]:
     """Return the last place at which the loss rises, or falls much faster than before, by ``least``; 0 for none. And
     return how often it has begun to rise."""
     least = max(least, 4 * _noise(losses))
-    turn = 0
-    rises = list[int]()
-    share = max(0.1, 4 * median(abs(after / before - 1) if before else 0 for before, after in pairwise(losses)))
-    ahead = [median(losses[at : at + 3]) for at in range(len(losses) - 2)]
-    for at in range(1, len(ahead)):
-        before = ahead[max(0, at - 3)]
-        change = ahead[at] - before
-        fallen = max(0.0, ahead[max(0, at - 6)] - before)
-        enough = max(least, abs(before) * min(share, 0.5))
-        is_faster = at >= 6 and min(losses[at - 3 : at]) - max(losses[at : at + 3]) - 1.5 * fallen > enough
-        is_drop = losses[at - 1] > 4 * max(losses[at : at + 3]) > 0
-        if at >= LEAD and median(losses[at : at + LEAD]) - median(losses[at - LEAD : at]) > enough / 2:
-            rises.append(at)
-        if change > enough or is_faster or is_drop:
-            turn = at
-    return turn, sum(after - before > LEAD for before, after in pairwise([LEAD, *rises]))
+    relative_noise = median(abs(after / before - 1) if before else 0 for before, after in pairwise(losses))
+    min_fraction = max(0.1, 4 * relative_noise)
+    smoothed = [median(losses[i : i + 3]) for i in range(len(losses) - 2)]
+
+    last_turn = 0
+    rises: list[int] = []
+    for i in range(1, len(smoothed)):
+        before = smoothed[max(0, i - 3)]
+        change = smoothed[i] - before
+        earlier_fall = max(0.0, smoothed[max(0, i - 6)] - before)
+        threshold = max(least, abs(before) * min(min_fraction, 0.5))
+        falls_faster = i >= 6 and min(losses[i - 3 : i]) - max(losses[i : i + 3]) - 1.5 * earlier_fall > threshold
+        is_drop = losses[i - 1] > 4 * max(losses[i : i + 3]) > 0
+        if i >= LEAD and median(losses[i : i + LEAD]) - median(losses[i - LEAD : i]) > threshold / 2:
+            rises.append(i)
+        if change > threshold or falls_faster or is_drop:
+            last_turn = i
+
+    num_rises = sum(1 for before, after in pairwise([LEAD, *rises]) if after - before > LEAD)
+    return last_turn, num_rises

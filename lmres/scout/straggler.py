@@ -149,35 +149,55 @@ class StragglerJudge:
         self, paces: Mapping[str, Iterable[RankPace]], now_ms: int, round_trips_us: Measured | None = None
     ) -> tuple[FoundStraggler, ...]:
         """Add the newest pace of each rank, by node. Return new verdicts, ordered by rank."""
-        nodes = {p.rank: node_id for node_id, of_node in paces.items() for p in of_node}
-        newest = {p.rank: p for of_node in paces.values() for p in of_node}
-        if len(newest) < max(2, self.ranks) or len({p.device is None for p in newest.values()}) > 1:
+        node_by_rank = {pace.rank: node_id for node_id, node_paces in paces.items() for pace in node_paces}
+        latest = {pace.rank: pace for node_paces in paces.values() for pace in node_paces}
+        times = self._close_window(latest, now_ms)
+        if times is None:
             return ()
-        last, self._last = self._last, newest
-        if newest.keys() != self._begin.keys() or not all(_goes_on(last[r], p) for r, p in newest.items()):
-            self._begin = newest
+
+        step_us = median(timing.work + timing.waiting for timing in times.values())
+        stages = equals({rank: pace.partners for rank, pace in latest.items()})
+        is_balanced = True
+        for stage in stages:
+            if not self._judge_stage({rank: times[rank] for rank in stage}, step_us):
+                is_balanced = False
+        if is_balanced:
+            self._level_step_us = step_us
+
+        median_wait_us = median(timing.waiting for timing in times.values())
+        median_work_us = median(timing.work for timing in times.values())
+        links = {}
+        if round_trips_us and median_wait_us >= _least(median_work_us):
+            links = slow_links(round_trips_us, self.slowdown)
+        return (*self._judge_links(links, paces, now_ms), *self._verdicts(node_by_rank, now_ms))
+
+    def _close_window(self, latest: dict[int, RankPace], now_ms: int) -> dict[int, _Times] | None:
+        """Return each rank's times per step if these samples complete a window that counts, else None."""
+        if len(latest) < max(2, self.ranks):
+            return None
+        mixes_cpu_and_gpu = len({pace.device is None for pace in latest.values()}) > 1
+        if mixes_cpu_and_gpu:
+            return None
+
+        previous = self._last
+        self._last = latest
+        has_same_ranks = latest.keys() == self._begin.keys()
+        if not has_same_ranks or not all(_goes_on(previous[rank], pace) for rank, pace in latest.items()):
+            self._begin = latest
             self._begin_ms = now_ms
-            return ()
-        advanced = all(p.steps - self._begin[r].steps >= WINDOW_STEPS for r, p in newest.items())
-        if not advanced or now_ms - self._begin_ms < WINDOW_MS:
-            return ()
-        times = {r: _per_step(self._begin[r], p) for r, p in newest.items()}
-        self._begin = newest
+            return None
+
+        has_enough_steps = all(pace.steps - self._begin[rank].steps >= WINDOW_STEPS for rank, pace in latest.items())
+        if not has_enough_steps or now_ms - self._begin_ms < WINDOW_MS:
+            return None
+
+        times = {rank: _per_step(self._begin[rank], pace) for rank, pace in latest.items()}
+        self._begin = latest
         self._begin_ms = now_ms
         if self._skips_window:
             self._skips_window = False
-            return ()
-        step_us = median(t.work + t.waiting for t in times.values())
-        stages = equals({r: p.partners for r, p in newest.items()})
-        are_level = [self._judge_stage({rank: times[rank] for rank in stage}, step_us) for stage in stages]
-        if all(are_level):
-            self._level_step_us = step_us
-        waits = median(t.waiting for t in times.values()) >= _least(median(t.work for t in times.values()))
-        if round_trips_us and waits:
-            links = slow_links(round_trips_us, self.slowdown)
-        else:
-            links = {}
-        return (*self._judge_links(links, paces, now_ms), *self._verdicts(nodes, now_ms))
+            return None
+        return times
 
     def _judge_stage(self, times: Mapping[int, _Times], step_us: float) -> bool:
         """Compare equals. Return whether none of them was late."""
@@ -185,30 +205,37 @@ class StragglerJudge:
             for rank in times:
                 self._tracks.setdefault(rank, _Track()).end_series()
             return True
-        parts = ("work", "busy", "data")
-        columns = [_medians_of_others({r: getattr(t, part) for r, t in times.items()}) for part in parts]
-        some = sorted(times)[:: 1 + len(times) // PEERS]
-        is_level = True
-        for rank, mine in sorted(times.items()):
+
+        peer_work_us = _medians_of_others({rank: timing.work for rank, timing in times.items()})
+        peer_busy_us = _medians_of_others({rank: timing.busy for rank, timing in times.items()})
+        peer_data_us = _medians_of_others({rank: timing.data for rank, timing in times.items()})
+        stride = 1 + len(times) // PEERS
+        sampled_ranks = sorted(times)[::stride]
+
+        is_balanced = True
+        for rank, timing in sorted(times.items()):
+            usual_us = peer_work_us[rank]
             track = self._tracks.setdefault(rank, _Track())
-            usual, usual_busy, usual_data = (column[rank] for column in columns)
-            track.work_us = mine.work
-            track.usual_us = usual
+            track.work_us = timing.work
+            track.usual_us = usual_us
             track.equals = len(times) - 1
-            is_late = mine.work - usual >= _least(usual)
-            is_level = is_level and not is_late
+
             excess: dict[SlowCause, float] = {}
-            if is_late and mine.stream:
-                excess = self._excess_on_device(mine, [times[r] for r in some if r != rank], usual, step_us)
-            elif is_late and mine.work >= self.slowdown * usual:
-                excess = {"compute": mine.busy - usual_busy, "input": mine.data - usual_data}
+            if timing.work - usual_us >= _least(usual_us):
+                is_balanced = False
+                if timing.stream:
+                    peers = [times[peer] for peer in sampled_ranks if peer != rank]
+                    excess = self._excess_on_device(timing, peers, usual_us, step_us)
+                elif timing.work >= self.slowdown * usual_us:
+                    excess = {"compute": timing.busy - peer_busy_us[rank], "input": timing.data - peer_data_us[rank]}
+
             if not excess:
                 track.end_series()
                 continue
             track.streak += 1
             for cause, spent_us in excess.items():
                 track.excess_us[cause] = track.excess_us.get(cause, 0.0) + spent_us
-        return is_level
+        return is_balanced
 
     def _judge_links(self, links: Mapping[str, SlowLink], nodes: Iterable[str], now_ms: int) -> list[FoundStraggler]:
         """Update each node's series of windows with a slow link. Return new verdicts."""
@@ -226,7 +253,7 @@ class StragglerJudge:
                 trips = ", ".join(f"{us / 1000:.1f} ms with {other}" for other, us in sorted(trips_us.items()))
                 detail = (
                     f"the link of node {node_id} is slow, in {counted(track.streak, 'window')} in a row: a round trip "
-                    f"takes {trips}, and {usual_us / 1000:.2f} ms between other nodes"
+                    f"takes {trips}, compared with {usual_us / 1000:.2f} ms between other nodes"
                 )
                 fastest_us = min(trips_us.values())
                 verdicts.append(
@@ -238,59 +265,86 @@ class StragglerJudge:
         self, mine: _Times, peers: Sequence[_Times], usual_us: float, step_us: float
     ) -> dict[SlowCause, float]:
         """Return the extra time of a late rank with a GPU, by cause; nothing if it is not slow."""
-        phases = range(len(WORK_PHASES))
-        usual_kernels = median(peer.kernels for peer in peers)
-        kernels = max(0.0, mine.kernels - usual_kernels)
-        host = [median(_extra_on_host(mine, peer, at) for peer in peers) for at in phases]
-        felt = [min(host[at], max(0.0, median(mine.stream[at] - peer.stream[at] for peer in peers))) for at in phases]
-        late = min(mine.work - usual_us, kernels + sum(felt))
-        if late < _least(usual_us):
+        peer_kernels_us = median(peer.kernels for peer in peers)
+        extra_kernels_us = max(0.0, mine.kernels - peer_kernels_us)
+
+        # By phase: the extra work of the host, and how much of it delays the GPU.
+        extra_host_us = []
+        host_delays_us = []
+        for phase in range(len(WORK_PHASES)):
+            extra_us = median(_extra_on_host(mine, peer, phase) for peer in peers)
+            extra_stream_us = max(0.0, median(mine.stream[phase] - peer.stream[phase] for peer in peers))
+            extra_host_us.append(extra_us)
+            host_delays_us.append(min(extra_us, extra_stream_us))
+        host_delay_us = sum(host_delays_us)
+
+        delay_us = min(mine.work - usual_us, extra_kernels_us + host_delay_us)
+        if delay_us < _least(usual_us):
             return {}
-        if mine.kernels >= self.slowdown * usual_kernels and kernels >= max(LEAST_US, LEAST_SHARE * late):
-            return {"device": late}
+        has_slow_kernels = mine.kernels >= self.slowdown * peer_kernels_us
+        if has_slow_kernels and extra_kernels_us >= max(LEAST_US, LEAST_SHARE * delay_us):
+            return {"device": delay_us}
+
         # A slow host also works while its GPU finishes the last step, which looks as if it were held.
-        hidden = sum(min(felt[at], max(0.0, median(mine.held[at] - peer.held[at] for peer in peers))) for at in phases)
-        if sum(mine.host) + hidden < self.slowdown * (sum(mine.host) - sum(host)) or sum(felt) < _least(usual_us):
+        hidden_work_us = []
+        for phase, phase_delay_us in enumerate(host_delays_us):
+            extra_blocked_us = max(0.0, median(mine.held[phase] - peer.held[phase] for peer in peers))
+            hidden_work_us.append(min(phase_delay_us, extra_blocked_us))
+        host_work_us = sum(mine.host) + sum(hidden_work_us)
+        peer_host_work_us = sum(mine.host) - sum(extra_host_us)
+        if host_work_us < self.slowdown * peer_host_work_us or host_delay_us < _least(usual_us):
             return {}
-        if self._level_step_us / 2 < step_us < self._level_step_us + late / 3:
+
+        is_step_time_normal = self._level_step_us / 2 < step_us < self._level_step_us + delay_us / 3
+        if is_step_time_normal:
             return {}
-        return {"host": sum(felt) - felt[_LOADER], "input": felt[_LOADER]}
+        return {"host": host_delay_us - host_delays_us[_LOADER], "input": host_delays_us[_LOADER]}
 
     def _verdicts(self, nodes: Mapping[int, str], now_ms: int) -> tuple[FoundStraggler, ...]:
-        slow = [r for r, t in sorted(self._tracks.items()) if t.streak >= self.windows]
-        due = [r for r in slow if self._tracks[r].may_report(now_ms)]
+        slow_ranks = [rank for rank, track in sorted(self._tracks.items()) if track.streak >= self.windows]
+        due_ranks = [rank for rank in slow_ranks if self._tracks[rank].may_report(now_ms)]
+
         verdicts: list[FoundStraggler] = []
-        for node_id in sorted({nodes[r] for r in due}):
-            on_node = [r for r, n in nodes.items() if n == node_id]
-            if any(0 < self._tracks[r].streak < self.windows for r in on_node):
+        for node_id in sorted({nodes[rank] for rank in due_ranks}):
+            node_ranks = [rank for rank, node in nodes.items() if node == node_id]
+            if any(0 < self._tracks[rank].streak < self.windows for rank in node_ranks):
                 continue
-            mine = [r for r in due if nodes[r] == node_id]
-            causes = {self._tracks[r].cause for r in on_node}
-            is_node = len(on_node) > 1 and all(r in slow for r in on_node) and len(causes) == 1
-            verdicts += [self._slow(node_id, None, on_node)] if is_node else [self._slow(node_id, r, [r]) for r in mine]
-            for rank in on_node if is_node else mine:
+
+            causes = {self._tracks[rank].cause for rank in node_ranks}
+            is_whole_node = len(node_ranks) > 1 and all(rank in slow_ranks for rank in node_ranks) and len(causes) == 1
+            if is_whole_node:
+                reported_ranks = node_ranks
+                verdicts.append(self._slow(node_id, None, node_ranks))
+            else:
+                reported_ranks = [rank for rank in due_ranks if nodes[rank] == node_id]
+                verdicts += [self._slow(node_id, rank, [rank]) for rank in reported_ranks]
+
+            for rank in reported_ranks:
                 track = self._tracks[rank]
                 track.reported_ms = now_ms
                 track.recovered = False
-        return tuple(sorted(verdicts, key=lambda s: (-1 if s.rank is None else s.rank, s.node_id)))
+
+        verdicts.sort(key=lambda verdict: (-1 if verdict.rank is None else verdict.rank, verdict.node_id))
+        return tuple(verdicts)
 
     def _slow(self, node_id: str, rank: int | None, ranks: list[int]) -> FoundStraggler:
-        tracks = [self._tracks[r] for r in ranks]
-        work = median(t.work_us for t in tracks)
-        usual = median(t.usual_us for t in tracks)
+        tracks = [self._tracks[slow_rank] for slow_rank in ranks]
+        work = median(track.work_us for track in tracks)
+        usual = median(track.usual_us for track in tracks)
         cause = tracks[0].cause
+
         if rank is not None:
-            name = f"rank {rank} on {node_id}"
+            subject = f"rank {rank} on {node_id}"
         else:
-            name = f"each of the {len(ranks)} ranks of node {node_id}"
-        times = f", {work / usual:.1f} times as long" if usual > 0 else ""
+            subject = f"each of the {len(ranks)} ranks of node {node_id}"
+        ratio = f", {work / usual:.1f} times as long" if usual > 0 else ""
         if tracks[0].equals == len(self._last) - 1:
             others = "the others"
         else:
             others = "the others of the same stage"
         detail = (
-            f"{name} works {work / 1000:.1f} ms per step, {others} {usual / 1000:.1f} ms{times}, "
-            f"in {counted(min(t.streak for t in tracks), 'window')} in a row; "
+            f"{subject} works {work / 1000:.1f} ms per step, {others} {usual / 1000:.1f} ms{ratio}, "
+            f"in {counted(min(track.streak for track in tracks), 'window')} in a row; "
             f"the extra time is spent on {_ACTIVITY[cause]}"
         )
         return FoundStraggler(
@@ -300,7 +354,7 @@ class StragglerJudge:
             work_us=round(work),
             usual_us=round(usual),
             detail=detail,
-            is_certain=all(t.equals > 1 for t in tracks),
+            is_certain=all(track.equals > 1 for track in tracks),
         )
 
 
@@ -319,7 +373,11 @@ def _medians_of_others(values: Mapping[int, float]) -> dict[int, float]:
     """Return for each rank the median of the values of all others. They are sorted only once."""
     order = sorted(values, key=values.__getitem__)
     middle = ((len(order) - 2) // 2, (len(order) - 1) // 2)  # the places among the others
-    return {rank: sum(values[order[i if i < own else i + 1]] for i in middle) / 2 for own, rank in enumerate(order)}
+    medians = {}
+    for position, rank in enumerate(order):
+        lower, upper = (order[i if i < position else i + 1] for i in middle)
+        medians[rank] = (values[lower] + values[upper]) / 2
+    return medians
 
 
 def _goes_on(before: RankPace, now: RankPace) -> bool:
@@ -328,18 +386,26 @@ def _goes_on(before: RankPace, now: RankPace) -> bool:
 
 
 def _per_step(before: RankPace, now: RankPace) -> _Times:
-    def spent(first: Sequence[int], second: Sequence[int]) -> list[float]:
-        return [(b - a) / (now.steps - before.steps) for a, b in zip(first, second, strict=True)]
+    steps = now.steps - before.steps
+    busy = (now.busy_us - before.busy_us) / steps
+    data = (now.input_us - before.input_us) / steps
+    waiting = (now.waiting_us - before.waiting_us) / steps
+    if before.device is None or now.device is None:
+        return _Times(work=busy + data, busy=busy, data=data, waiting=waiting)
 
-    busy, data, waiting = spent(*((p.busy_us, p.input_us, p.waiting_us) for p in (before, now)))
-    was = before.device
-    device = now.device
-    if was is None or device is None:
-        return _Times(busy + data, busy, data, waiting)
-    (kernels,) = spent([was.kernels_us], [device.kernels_us])
-    stream = spent(was.stream_us, device.stream_us)
-    host = spent(was.host_us, device.host_us)
-    return _Times(busy + data, busy, data, waiting, kernels, stream, host, spent(was.held_us, device.held_us))
+    def by_phase(start_us: Sequence[int], end_us: Sequence[int]) -> list[float]:
+        return [(end - start) / steps for start, end in zip(start_us, end_us, strict=True)]
+
+    return _Times(
+        work=busy + data,
+        busy=busy,
+        data=data,
+        waiting=waiting,
+        kernels=(now.device.kernels_us - before.device.kernels_us) / steps,
+        stream=by_phase(before.device.stream_us, now.device.stream_us),
+        host=by_phase(before.device.host_us, now.device.host_us),
+        held=by_phase(before.device.held_us, now.device.held_us),
+    )
 
 
 def equals(partners: Mapping[int, Sequence[int]]) -> list[list[int]]:
@@ -347,21 +413,25 @@ def equals(partners: Mapping[int, Sequence[int]]) -> list[list[int]]:
 
     Ranks that are connected form a pipeline, in the order of their numbers. Without pipelines, all are one stage.
     """
-    linked: dict[int, set[int]] = {rank: set() for rank in partners}
+    neighbors: dict[int, set[int]] = {rank: set() for rank in partners}
     for rank, distances in partners.items():
-        for other in (rank + distance for distance in distances if rank + distance in linked):
-            linked[rank].add(other)
-            linked[other].add(rank)
+        for distance in distances:
+            neighbor = rank + distance
+            if neighbor in neighbors:
+                neighbors[rank].add(neighbor)
+                neighbors[neighbor].add(rank)
+
     stages: dict[tuple[int, int], list[int]] = {}
-    for first in sorted(linked):
+    for first in sorted(neighbors):
         pipeline = []
-        found = [first]
-        while found:
-            if (rank := found.pop()) in linked:
+        pending = [first]
+        while pending:
+            rank = pending.pop()
+            if rank in neighbors:
                 pipeline.append(rank)
-                found += linked.pop(rank)
-        for place, rank in enumerate(sorted(pipeline)):
-            stages.setdefault((len(pipeline), place), []).append(rank)
+                pending += neighbors.pop(rank)
+        for stage, rank in enumerate(sorted(pipeline)):
+            stages.setdefault((len(pipeline), stage), []).append(rank)
     return [sorted(ranks) for ranks in stages.values()]
 
 
@@ -386,10 +456,10 @@ def slow_links(measured_us: Measured, slowdown: float) -> dict[str, SlowLink]:
     """
     pairs: dict[str, dict[str, int]] = {}
     for node, others in measured_us.items():
-        for other, us in others.items():
-            for one, two in ((node, other), (other, node)):
-                known = pairs.setdefault(one, {})
-                known[two] = min(us, known.get(two, us))
+        for other, trip_us in others.items():
+            for source, target in ((node, other), (other, node)):
+                round_trips = pairs.setdefault(source, {})
+                round_trips[target] = min(trip_us, round_trips.get(target, trip_us))
     if not pairs:
         return {}
 
@@ -398,11 +468,17 @@ def slow_links(measured_us: Measured, slowdown: float) -> dict[str, SlowLink]:
 
     fastest_us = median_low(min(others.values()) for others in pairs.values())
     suspects = {node for node, others in pairs.items() if len(others) > 1 and is_slow(node, fastest_us)}
-    of_rest = [
-        sorted(us for other, us in pairs[node].items() if other not in suspects) for node in pairs.keys() - suspects
+    healthy_by_node = [
+        sorted(trip_us for other, trip_us in pairs[node].items() if other not in suspects)
+        for node in pairs.keys() - suspects
     ]
-    rest = sorted(us for times in of_rest for us in times)
-    if not rest:
+    healthy_us = sorted(trip_us for times in healthy_by_node for trip_us in times)
+    if not healthy_us:
         return {}
-    high_us = max([rest[len(rest) * 9 // 10], *(times[-2] for times in of_rest if len(times) > 1)])
-    return {node: SlowLink(pairs[node], median_low(rest)) for node in sorted(suspects) if is_slow(node, high_us)}
+
+    percentile_90_us = healthy_us[len(healthy_us) * 9 // 10]
+    second_slowest_us = [times[-2] for times in healthy_by_node if len(times) > 1]
+    threshold_us = max([percentile_90_us, *second_slowest_us])
+    return {
+        node: SlowLink(pairs[node], median_low(healthy_us)) for node in sorted(suspects) if is_slow(node, threshold_us)
+    }

@@ -31,8 +31,8 @@ def render(findings: Mapping[str, CheckResult]) -> str:
     width = max(map(len, findings))
     lines = []
     for name, finding in findings.items():
-        found = finding.found.replace("\n", "\n" + " " * (width + 7))
-        lines.append(f"{finding.status:<4}  {name:<{width}} {found}")
+        summary = finding.found.replace("\n", "\n" + " " * (width + 7))
+        lines.append(f"{finding.status:<4}  {name:<{width}} {summary}")
         if finding.advice:
             lines.append(f"{'':<{width + 6}} -> {finding.advice}")
     results = [finding.status for finding in findings.values()]
@@ -41,38 +41,69 @@ def render(findings: Mapping[str, CheckResult]) -> str:
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    add = parser.add_argument
-    hosts = between(int, 1, MAX_SLOT)
+    host_count = between(int, 1, MAX_SLOT)
     add_run_options(parser)
     # argparse checks and converts a default that is text like an argument.
-    add(
+    parser.add_argument(
         "--max-restarts", metavar="N", type=int, default=os.environ.get("PET_MAX_RESTARTS"), help="as given to torchrun"
     )
-    add("--policy", metavar="FILE", help="policy file to check")
-    text = "check the links and the GPUs of N hosts in pairs; start it on each, with the same --rdzv-endpoint"
-    add("--hosts", metavar="N", type=hosts, help=text)
-    text = "work out the memory for this size of the whole model's parameters and optimizer state"
-    add("--total-state-gib", metavar="GIB", type=between(float, 0.001, 1e6), help=text)
-    text = "over how many hosts that state is divided (default: 1, each host has all of it)"
-    add("--sharded-over", metavar="HOSTS", type=hosts, help=text)
-    add("--patches", action="store_true", help="check nothing; list what lmres replaces in a worker")
-    text = "instead of the other checks, try a recovery on all visible GPUs with DDP and FSDP2, and measure the cost"
-    add("--gpu", action="store_true", help=text)
-    text = f"time limit of the trials (default: {trials.LIMIT_S:g}, with --gpu {gpu.LIMIT_S:g}); 0: make none"
-    add("--trial-limit", metavar="SECONDS", type=between(float, 0, 3600, "s"), help=text)
+    parser.add_argument("--policy", metavar="FILE", help="policy file to check")
+    parser.add_argument(
+        "--hosts",
+        metavar="N",
+        type=host_count,
+        help="test the network links and GPUs of N hosts in pairs; run this on each host with the same --rdzv-endpoint",
+    )
+    parser.add_argument(
+        "--total-state-gib",
+        metavar="GIB",
+        type=between(float, 0.001, 1e6),
+        help="total size of the model's parameters and optimizer state, to estimate the host memory for snapshots",
+    )
+    parser.add_argument(
+        "--sharded-over",
+        metavar="HOSTS",
+        type=host_count,
+        help="number of hosts over which the training state is sharded (default: 1, each host has all of it)",
+    )
+    parser.add_argument(
+        "--patches", action="store_true", help="list what lmres patches in a worker, instead of running checks"
+    )
+    parser.add_argument(
+        "--gpu",
+        action="store_true",
+        help="instead of the other checks, try a recovery on all visible GPUs with DDP and FSDP2, and measure the cost",
+    )
+    parser.add_argument(
+        "--trial-limit",
+        metavar="SECONDS",
+        type=between(float, 0, 3600, "s"),
+        help=f"time limit of the trial runs (default: {trials.LIMIT_S:g}, with --gpu {gpu.LIMIT_S:g}); 0 skips them",
+    )
 
 
 def _trials(policy: Policy | None, limit_s: float | None) -> CheckResult | dict[str, CheckResult]:
     if limit_s is None:
         limit_s = trials.LIMIT_S
     if not limit_s:
-        return CheckResult("skip", "nothing was tried (--trial-limit 0)")
+        return CheckResult("skip", "the trial runs are disabled (--trial-limit 0)")
     if "torch.distributed.elastic" not in sys.modules:
-        return CheckResult("skip", "nothing was tried, see the checks of torch and of the plugin")
+        return CheckResult("skip", "the trial runs need torch.distributed.elastic; see the torch and plugin checks")
     from lmres.rendezvous.agent.vault_supervisor import durable_directory  # imports torch, unlike other commands
 
     exit_on_signals()
-    return trials.run_trials(durable_directory(policy) if policy is not None else None, limit_s)
+    directory = durable_directory(policy) if policy is not None else None
+    return trials.run_trials(directory, limit_s)
+
+
+def _list_patches(output: CommandOutput) -> None:
+    rows = []
+    blocks = []
+    for patch in TABLE:
+        rows.append({"targets": patch.targets, "when": patch.when, "purpose": patch.purpose, "reason": patch.reason})
+        lines = [*patch.targets, f"  when: {patch.when}", f"  for:  {patch.purpose}", f"  why:  {patch.reason}"]
+        blocks.append("\n".join(lines))
+    output.emit({"patches": rows}, "\n\n".join(blocks))
 
 
 def _gpu_trials(arguments: argparse.Namespace) -> dict[str, CheckResult]:
@@ -80,7 +111,7 @@ def _gpu_trials(arguments: argparse.Namespace) -> dict[str, CheckResult]:
         if getattr(arguments, option):
             raise ConfigError(f"--{option.replace('_', '-')}: has no effect with --gpu; run lmres doctor once for each")
     if arguments.trial_limit == 0:
-        raise ConfigError("--trial-limit: found 0, with which --gpu would try nothing; give a longer time")
+        raise ConfigError("--trial-limit: found 0, which would skip all trials of --gpu; give a positive time limit")
     exit_on_signals()
     return gpu.run_gpu_checks(arguments.trial_limit or gpu.LIMIT_S)
 
@@ -89,12 +120,11 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     if arguments.gpu:
         return _emit(_gpu_trials(arguments), output)
     if arguments.patches:
-        rows = [{"targets": r.targets, "when": r.when, "purpose": r.purpose, "reason": r.reason} for r in TABLE]
-        blocks = [[*r.targets, f"  when: {r.when}", f"  for:  {r.purpose}", f"  why:  {r.reason}"] for r in TABLE]
-        output.emit({"patches": rows}, "\n\n".join(map("\n".join, blocks)))
+        _list_patches(output)
         return 0
     if arguments.sharded_over and arguments.total_state_gib is None:
-        raise ConfigError("--sharded-over: found no size of the state; give --total-state-gib too")
+        raise ConfigError("--sharded-over: requires the size of the training state; give --total-state-gib too")
+
     endpoint = arguments.rdzv_endpoint or os.environ.get("PET_RDZV_ENDPOINT")
     if endpoint and given_run_id(arguments, os.environ):
         run = select_run(arguments)
@@ -105,12 +135,12 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
         store = select_run(arguments)
         if store.conf.get("store_type", "").lower() == "file":
             endpoint = endpoint_of_file(store.endpoint)
+
     policy = None
-    with suppress(ConfigError):  # the policy check reports what is wrong
-        if arguments.policy is not None:
+    if arguments.policy is not None:
+        with suppress(ConfigError):  # the policy check reports what is wrong
             policy = load_policy(arguments.policy)
-        else:
-            policy = None
+
     findings = run_checks(
         {
             "torch": launch.check_torch,

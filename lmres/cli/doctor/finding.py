@@ -21,9 +21,13 @@ def run_checks(checks: Mapping[str, Callable[[], CheckResult | dict[str, CheckRe
     findings: dict[str, CheckResult] = {}
     for name, check in checks.items():
         try:
-            found = check()
+            result = check()
         except Exception as error:
             text = f"the check itself failed: {type(error).__name__}: {error}"
-            found = CheckResult("fail", text, "report this with the output of: lmres version")
-        findings |= {name: found} if isinstance(found, CheckResult) else found
+            result = CheckResult("fail", text, "report this with the output of: lmres version")
+
+        if isinstance(result, CheckResult):
+            findings[name] = result
+        else:
+            findings.update(result)
     return findings

@@ -25,21 +25,23 @@ def run_gpu_checks(limit_s: float) -> dict[str, CheckResult]:
     deadline_s = time.monotonic() + limit_s
     versions = f"lmres {__version__}, Python {platform.python_version()}, {platform.platform()}"
     results = {"versions": CheckResult("ok", versions)}
-    with tempfile.TemporaryDirectory(prefix="lmres-doctor-") as name:
-        folder = Path(name)
+    with tempfile.TemporaryDirectory(prefix="lmres-doctor-") as temp_dir:
+        folder = Path(temp_dir)
         results |= run_checks(
             {"torch": launch.check_torch, "plugin": launch.check_plugin, "shared_memory": host.check_shared_memory}
         )
         try:
             machine = probe_machine(folder, deadline_s)
         except ClusterError as error:
-            results["gpus"] = _failure("the query of the GPUs", error, "check torch, and the driver with nvidia-smi")
+            results["gpus"] = _failure("querying the GPUs", error, "check torch, and the driver with nvidia-smi")
             return results
-        software = ", ".join(f"{part} {version}" for part, version in machine.versions.items())
+
+        software = ", ".join(f"{component} {version}" for component, version in machine.versions.items())
         results["gpu_software"] = CheckResult("ok" if machine.gpus else "skip", software)
         results["gpus"] = gpu_checks.check_gpus(machine)
         if any(result.status == "fail" for result in results.values()):
             return results
+
         ranks = len(machine.gpus)
         for strategy in STRATEGIES:
             print(f"lmres: trying a recovery with {strategy.upper()} on {counted(ranks, 'GPU')}", file=sys.stderr)

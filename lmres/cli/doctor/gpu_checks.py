@@ -33,6 +33,7 @@ def check_gpus(machine: Machine) -> CheckResult:
     if not machine.gpus:
         advice = "run this on a host with a GPU and a CUDA build of torch; lmres doctor without --gpu needs neither"
         return CheckResult("fail", f"no GPU is available{selection}, so nothing was tried: {machine.error}", advice)
+
     unusable = []
     busy = []
     for index, gpu in enumerate(machine.gpus):
@@ -43,14 +44,15 @@ def check_gpus(machine: Machine) -> CheckResult:
             unusable.append(f"cuda:{index} has {size_text(gpu.free_bytes)} free, and needs {size_text(MIN_FREE_BYTES)}")
         elif used_bytes > BUSY_BYTES:
             busy.append(f"cuda:{index} already has {size_text(used_bytes)} in use")
+
     models = Counter(gpu.name if gpu.error else f"{gpu.name} with {size_text(gpu.total_bytes)}" for gpu in machine.gpus)
     summary = ", ".join(f"{count} x {model}" for model, count in models.items()) + selection
-    found = "\n".join([summary, *unusable, *busy])
+    details = "\n".join([summary, *unusable, *busy])
     if unusable:
-        return CheckResult("fail", found, _SELECT_IDLE)
+        return CheckResult("fail", details, _SELECT_IDLE)
     if busy:
-        return CheckResult("warn", found, f"another job may distort the times; {_SELECT_IDLE}")
-    return CheckResult("ok", found)
+        return CheckResult("warn", details, f"another job may distort the times; {_SELECT_IDLE}")
+    return CheckResult("ok", details)
 
 
 def check_resume(baseline: RunResult, protected: RunResult) -> CheckResult:
@@ -60,16 +62,18 @@ def check_resume(baseline: RunResult, protected: RunResult) -> CheckResult:
             return CheckResult("fail", f"snapshots were turned off: {event['reason']}", REPORT)
     for event in protected.events_named("resume_degraded"):
         return CheckResult("fail", f"the resume had the level {event['to']}, not exact: {event['reason']}", REPORT)
+
     recoveries = protected.events_named("recovery_completed")
     step = protected.events_named("generation_started")[-1]["resume_step"]
     if not step or not recoveries or not recoveries[-1]["exact"]:
-        return CheckResult("fail", "the workers restarted, but made no exact resume from a snapshot", REPORT)
+        return CheckResult("fail", "the workers restarted, but did not resume exactly from a snapshot", REPORT)
+
     resumed = f"resumed from step {step} in {seconds(recoveries[-1]['total_s'])} s"
     pairs = list(zip(baseline.final_states, protected.final_states, strict=True))
     difference = max(_relative_difference(expected, actual) for expected, actual in pairs)
     if difference > WEIGHT_TOLERANCE:
-        found = f"{resumed}, but the final weights differ from the baseline by {difference:.1e} of their norm"
-        return CheckResult("fail", found, REPORT)
+        summary = f"{resumed}, but the final weights differ from the baseline by {difference:.1e} of their norm"
+        return CheckResult("fail", summary, REPORT)
     if all(expected.digest == actual.digest for expected, actual in pairs):
         return CheckResult("ok", f"{resumed}; the final state equals the baseline bit for bit")
     return CheckResult("ok", f"{resumed}; the final weights equal the baseline within rounding ({difference:.1e})")
@@ -86,19 +90,20 @@ def check_device_memory(baseline: RunResult, protected: RunResult) -> CheckResul
     for report in [*protected.timings, *protected.final_states]:
         expected = baseline.final_states[report.rank]
         if report.contexts > expected.contexts:
-            found = f"rank {report.rank} has CUDA contexts on {report.contexts} GPUs instead of {expected.contexts}"
-            return CheckResult("fail", found, REPORT)
+            summary = f"rank {report.rank} has CUDA contexts on {report.contexts} GPUs instead of {expected.contexts}"
+            return CheckResult("fail", summary, REPORT)
         peaks.append((max(0, report.peak_bytes - expected.peak_bytes), expected.peak_bytes))
     extra_bytes, baseline_bytes = max(peaks)
     if not baseline_bytes:  # the backend cudaMallocAsync has no such counter
-        return CheckResult("skip", "torch's allocator has counted no device memory")
+        return CheckResult("skip", "torch's allocator reported no device memory usage")
+
     share = extra_bytes / baseline_bytes
-    found = f"{size_text(extra_bytes)} ({share:.1%}) above the baseline's peak of {size_text(baseline_bytes)} per GPU"
+    summary = f"{size_text(extra_bytes)} ({share:.1%}) above the baseline's peak of {size_text(baseline_bytes)} per GPU"
     if share > MEMORY_FAIL_SHARE:
-        return CheckResult("fail", found, REPORT)
+        return CheckResult("fail", summary, REPORT)
     if share > MEMORY_WARN_SHARE:
-        return CheckResult("warn", found, f"a job that fills its GPUs may run out of memory; {REPORT}")
-    return CheckResult("ok", found)
+        return CheckResult("warn", summary, f"a job that fills its GPUs may run out of memory; {REPORT}")
+    return CheckResult("ok", summary)
 
 
 def check_overhead(baseline: RunResult, protected: RunResult) -> CheckResult:
@@ -106,7 +111,7 @@ def check_overhead(baseline: RunResult, protected: RunResult) -> CheckResult:
     baseline_ms = max(timing.step_ms for timing in baseline.timings)
     protected_ms = max(timing.step_ms for timing in protected.timings)
     share = protected_ms / baseline_ms - 1
-    found = f"{share:+.1%}: a step takes {protected_ms:.1f} ms with protection, and {baseline_ms:.1f} ms without"
+    summary = f"{share:+.1%}: a step takes {protected_ms:.1f} ms with protection, and {baseline_ms:.1f} ms without"
     if share > OVERHEAD_WARN_SHARE:
-        return CheckResult("warn", found, f"if the result is the same on an idle host, {REPORT}")
-    return CheckResult("ok", found)
+        return CheckResult("warn", summary, f"if the result is the same on an idle host, {REPORT}")
+    return CheckResult("ok", summary)

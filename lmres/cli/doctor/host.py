@@ -36,18 +36,18 @@ def check_endpoint(endpoint: str | None, store_answers: Callable[[], bool] = lam
         addresses = network.resolve(host, timeout_s=NETWORK_TIMEOUT_S)
     except (ConfigError, StoreUnavailable) as error:
         return CheckResult("fail", str(error), "correct --rdzv-endpoint or DNS")
-    where = f"{endpoint} ({', '.join(addresses)} port {port})"
+    label = f"{endpoint} ({', '.join(addresses)} port {port})"
     if network.is_local_endpoint(addresses, override=None):
-        return _local_port(addresses[0], port, where, store_answers)
+        return _local_port(addresses[0], port, label, store_answers)
     try:
         socket.create_connection((addresses[0], port), timeout=NETWORK_TIMEOUT_S).close()
     except ConnectionRefusedError:
         advice = "fine if the run has not started on that host yet"
-        return CheckResult("warn", f"{where} is another host; it answers, but no process listens on the port", advice)
+        return CheckResult("warn", f"{label} is another host; it answers, but no process listens on the port", advice)
     except OSError as error:
         advice = "check the address, the route and the firewall between the hosts"
-        return CheckResult("fail", f"{where} is another host and can not be reached: {error}", advice)
-    return CheckResult("ok", f"{where} is another host, and a process listens there")
+        return CheckResult("fail", f"{label} is another host and cannot be reached: {error}", advice)
+    return CheckResult("ok", f"{label} is another host, and a process listens there")
 
 
 def _local_port(address: str, port: int, where: str, store_answers: Callable[[], bool]) -> CheckResult:
@@ -60,10 +60,10 @@ def _local_port(address: str, port: int, where: str, store_answers: Callable[[],
             if error.errno == errno.EADDRINUSE and store_answers():
                 return CheckResult("ok", f"{where} is this host, and the store of a run uses the port")
             if error.errno == errno.EADDRINUSE:
-                advice = "no store of lmres answers there: choose another port, or end the process that uses it"
+                advice = "it is not an lmres store: choose another port, or stop the process that uses it"
                 return CheckResult("warn", f"{where} is this host, and the port is in use", advice)
             advice = "choose a port from 1024 to 65535"
-            return CheckResult("fail", f"{where} is this host, and the port can not be used: {error.strerror}", advice)
+            return CheckResult("fail", f"{where} is this host, and the port cannot be used: {error.strerror}", advice)
     return CheckResult("ok", f"{where} is this host, and the port is free")
 
 
@@ -72,9 +72,9 @@ def check_host_name(*, is_needed: bool = True) -> CheckResult:
     if not is_needed:
         return CheckResult("skip", "no other host can reach this endpoint")
     name = socket.gethostname()
-    routed = network.route_address(socket.AF_INET) or network.route_address(socket.AF_INET6)
-    if routed:
-        advice = f"give --local-addr, here {routed}"
+    route_address = network.route_address(socket.AF_INET) or network.route_address(socket.AF_INET6)
+    if route_address:
+        advice = f"give --local-addr, here {route_address}"
     else:
         advice = "give --local-addr with an address of this host"
     try:
@@ -82,26 +82,32 @@ def check_host_name(*, is_needed: bool = True) -> CheckResult:
     except (OSError, UnicodeError) as error:
         advice = f"do not use it as endpoint; {advice}"
         return CheckResult("warn", f"the name of this host, {name}, does not resolve ({error})", advice)
-    found = f"{name} resolves to {', '.join(addresses) or 'no address'}"
-    found += f"; the default route uses {routed or 'no address'}"
-    full = socket.getfqdn(name)
-    if network.is_reverse_name(full):
-        return CheckResult("warn", f"{found}; its full name is {full}", advice)
+
+    summary = f"{name} resolves to {', '.join(addresses) or 'no address'}"
+    summary += f"; the default route uses {route_address or 'no address'}"
+    fqdn = socket.getfqdn(name)
+    if network.is_reverse_name(fqdn):
+        return CheckResult("warn", f"{summary}; its full name is {fqdn}", advice)
     if not addresses or any(map(network.is_loopback, addresses)):
         advice = f"do not use the name as endpoint unless other hosts resolve it to a real address; {advice}"
-        return CheckResult("warn", f"{found}; on this host the name means loopback", advice)
-    return CheckResult("ok", found)
+        return CheckResult("warn", f"{summary}; on this host the name resolves to loopback", advice)
+    return CheckResult("ok", summary)
 
 
 def check_copy_network(policy: Policy | None) -> CheckResult | dict[str, CheckResult]:
     """Check that this host has the network for copies, if the policy names one."""
-    name = policy.checkpoint.copy_network if policy is not None else None
-    if name is None:
+    if policy is None or policy.checkpoint.copy_network is None:
         return {}
-    if (address := networks.address_in(name)) is None:
-        advice = "correct checkpoint.copy_network, or bring the interface up; else copies use the network of the store"
+
+    name = policy.checkpoint.copy_network
+    address = networks.address_in(name)
+    if address is None:
+        advice = (
+            "correct checkpoint.copy_network, or bring the interface up; "
+            "otherwise snapshots are copied over the store's network"
+        )
         return CheckResult("warn", networks.absence(name), advice)
-    return CheckResult("ok", f"copies use {address} ({name})")
+    return CheckResult("ok", f"snapshot copies use {address} ({name})")
 
 
 def gib(count: int) -> str:
@@ -111,31 +117,33 @@ def gib(count: int) -> str:
 def check_shared_memory(folder: Path = Path("/dev/shm")) -> CheckResult:
     """Check the size of ``/dev/shm``, through which data loaders and NCCL pass data. Containers often have 64 MiB."""
     try:
-        space = os.statvfs(folder)
+        stats = os.statvfs(folder)
     except OSError as error:
         return CheckResult("warn", f"no {folder}: {error.strerror}", "mount a tmpfs there; data loaders need it")
-    size = space.f_frsize * space.f_blocks
-    found = f"{gib(size)} in {folder}"
+    size = stats.f_frsize * stats.f_blocks
+    summary = f"{gib(size)} in {folder}"
     if size < MIN_SHARED_BYTES:
         advice = "docker run --shm-size=16g; in Kubernetes an emptyDir with medium: Memory at /dev/shm"
-        return CheckResult("warn", f"only {found}; a data loader that needs more dies with a bus error", advice)
-    return CheckResult("ok", found)
+        return CheckResult("warn", f"only {summary}; a data loader that needs more dies with a bus error", advice)
+    return CheckResult("ok", summary)
 
 
 def check_open_files() -> CheckResult:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    limit = "no limit" if soft == resource.RLIM_INFINITY else str(soft)
-    if soft != resource.RLIM_INFINITY and soft < MIN_OPEN_FILES:
-        advice = f"run: ulimit -n {MIN_OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, 65536)}"
-        return CheckResult("warn", f"at most {limit} open files in a process", advice)
-    return CheckResult("ok", f"open files in a process: {limit}")
+    if soft == resource.RLIM_INFINITY:
+        return CheckResult("ok", "open files in a process: no limit")
+    if soft >= MIN_OPEN_FILES:
+        return CheckResult("ok", f"open files in a process: {soft}")
+
+    suggested = MIN_OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, 65536)
+    return CheckResult("warn", f"at most {soft} open files in a process", f"run: ulimit -n {suggested}")
 
 
 def check_process_control() -> CheckResult:
     """Check that the agent can read the stacks of workers."""
     scope = cgroups.number(Path("/proc/sys/kernel/yama/ptrace_scope")) or 0
     if scope >= 2 and os.geteuid() != 0:
-        advice = "set kernel.yama.ptrace_scope to 1, or reports of hangs have no stacks from outside"
+        advice = "set kernel.yama.ptrace_scope to 1, so that the agent can inspect the stacks of hung workers"
         return CheckResult("warn", f"only administrators may use ptrace (ptrace_scope {scope})", advice)
     return CheckResult("ok", f"ptrace_scope is {scope}")
 

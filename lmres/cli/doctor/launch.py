@@ -27,16 +27,16 @@ _INSTALL = f"install lmres into this Python; in its clone: {sys.executable} -m p
 
 
 def check_torch() -> CheckResult:
-    wanted = ".".join(map(str, MIN_TORCH))
-    upgrade = f"install torch {wanted} or newer into {sys.executable}"
+    min_version = ".".join(map(str, MIN_TORCH))
+    advice = f"install torch {min_version} or newer into {sys.executable}"
     try:
         import torch
     except Exception as error:  # a broken torch may raise any error
-        return CheckResult("fail", f"torch can not be imported: {error}", upgrade)
+        return CheckResult("fail", f"torch cannot be imported: {error}", advice)
     version = str(torch.__version__)
-    numbers = re.match(r"(\d+)\.(\d+)", version)
-    if numbers is None or (int(numbers[1]), int(numbers[2])) < MIN_TORCH:
-        return CheckResult("fail", f"torch {version}, not {wanted} or newer", upgrade)
+    match = re.match(r"(\d+)\.(\d+)", version)
+    if match is None or (int(match[1]), int(match[2])) < MIN_TORCH:
+        return CheckResult("fail", f"found torch {version}, but lmres requires {min_version} or newer", advice)
     return CheckResult("ok", f"torch {version} in {sys.executable}")
 
 
@@ -47,19 +47,12 @@ def check_plugin() -> CheckResult:
         from torch.distributed.elastic.rendezvous import registry
     except Exception as error:
         advice = "install a torch with distributed support"
-        return CheckResult("fail", f"torch's rendezvous package can not be imported: {error}", advice)
+        return CheckResult("fail", f"torch's rendezvous package cannot be imported: {error}", advice)
+
     creator = getattr(registry.handler_registry, "_registry", {}).get(BACKEND)
     if creator is None:
-        entries = [entry for entry in entry_points(group=_GROUP) if entry.name == BACKEND]
-        if not entries:
-            return CheckResult("fail", f"no installed package has the entry point {_GROUP}: {BACKEND}", _INSTALL)
-        try:
-            entries[0].load()()
-        except Exception as error:
-            found = f"the plugin {entries[0].value} can not be loaded: {type(error).__name__}: {error}"
-            advice = "correct the cause that the message names, or reinstall lmres; torchrun itself only logs a warning"
-            return CheckResult("fail", found, advice)
-        return CheckResult("fail", "the plugin loads, but torch did not register it", _INSTALL)
+        return _diagnose_missing_plugin()
+
     module = str(getattr(creator, "__module__", type(creator).__module__))
     if module.partition(".")[0] != "lmres":
         advice = f"uninstall the package that provides {module}"
@@ -67,18 +60,32 @@ def check_plugin() -> CheckResult:
     return CheckResult("ok", f"torch uses {module} for the backend {BACKEND}")
 
 
+def _diagnose_missing_plugin() -> CheckResult:
+    entries = [entry for entry in entry_points(group=_GROUP) if entry.name == BACKEND]
+    if not entries:
+        return CheckResult("fail", f"no installed package has the entry point {_GROUP}: {BACKEND}", _INSTALL)
+
+    try:
+        get_creator = entries[0].load()
+        get_creator()
+    except Exception as error:
+        summary = f"the plugin {entries[0].value} cannot be loaded: {type(error).__name__}: {error}"
+        return CheckResult("fail", summary, "fix this error, or reinstall lmres; torchrun itself only logs a warning")
+    return CheckResult("fail", "the plugin loads, but torch did not register it", _INSTALL)
+
+
 def check_torchrun() -> CheckResult:
     """Check that the torchrun on PATH runs in this Python, where the plugin is installed."""
-    instead = f"activate this environment, or launch with: {sys.executable} -m torch.distributed.run"
+    advice = f"activate this environment, or launch with: {sys.executable} -m torch.distributed.run"
     script = shutil.which("torchrun")
     if script is None:
-        return CheckResult("warn", "no torchrun on PATH", instead)
+        return CheckResult("warn", "no torchrun on PATH", advice)
     interpreter = script_interpreter(Path(script))
     if interpreter is None:
-        return CheckResult("warn", f"{script} does not say which Python runs it", instead)
+        return CheckResult("warn", f"cannot determine which Python runs {script}", advice)
     # Compare the folders without resolving links: the Pythons of two environments may be links to the same file.
     if interpreter.parent != Path(sys.executable).parent:
-        return CheckResult("fail", f"{script} runs {interpreter}, but lmres is installed in {sys.executable}", instead)
+        return CheckResult("fail", f"{script} runs {interpreter}, but lmres is installed in {sys.executable}", advice)
     return CheckResult("ok", f"{script} runs {interpreter}")
 
 
@@ -93,13 +100,13 @@ def script_interpreter(script: Path) -> Path | None:
     wrapped = re.match(r"#!/bin/sh\n'''exec' \"?([^\"\n]+?)\"? \"\$0\"", head)
     if wrapped:
         return Path(wrapped[1])
-    direct = re.match(r"#!\s*(\S+)(?:[ \t]+(\S+))?", head)
-    if direct is None:
+    shebang = re.match(r"#!\s*(\S+)(?:[ \t]+(\S+))?", head)
+    if shebang is None:
         return None
-    program = Path(direct[1])
-    if program.name == "env" and direct[2]:
-        found = shutil.which(direct[2])
-        return Path(found) if found else None
+    program = Path(shebang[1])
+    if program.name == "env" and shebang[2]:
+        resolved = shutil.which(shebang[2])
+        return Path(resolved) if resolved else None
     return program if "python" in program.name else None
 
 
@@ -116,7 +123,7 @@ def check_max_restarts(max_restarts: int | None) -> CheckResult:
 def is_one_host(endpoint: str | None) -> bool:
     """Return whether no other host can reach this endpoint."""
     with suppress(ConfigError):  # the endpoint check reports what is wrong
-        hosts = [parse_endpoint(each.strip())[0] for each in (endpoint or "").split(";") if each.strip()]
+        hosts = [parse_endpoint(part.strip())[0] for part in (endpoint or "").split(";") if part.strip()]
         return bool(hosts) and all(map(means_loopback, hosts))
     return False
 
@@ -153,18 +160,24 @@ def check_frameworks() -> CheckResult:
         from lmres.adapters.frameworks.builtin import FRAMEWORKS
         from lmres.adapters.spi.framework import release
     except ImportError as error:
-        return CheckResult("fail", f"the adapters can not be imported: {error}", "see the check of torch")
-    tested = {package: each.versions for each in FRAMEWORKS for package in each.packages.values()}
+        return CheckResult("fail", f"the framework adapters cannot be imported: {error}", "see the torch check")
+
+    tested_ranges = {package: framework.versions for framework in FRAMEWORKS for package in framework.packages.values()}
     lines = []
-    is_tested = True
-    for package, (oldest, newest) in sorted(tested.items()):
+    are_all_tested = True
+    for package, (oldest, newest) in sorted(tested_ranges.items()):
         try:
             version = metadata.version(package)
         except metadata.PackageNotFoundError:
             continue
-        fits = release(oldest) <= release(version) <= release(newest)
-        lines.append(f"{package} {version}: {'tested' if fits else f'not tested (only {oldest} to {newest})'}")
-        is_tested = is_tested and fits
-    if is_tested:
+        if release(oldest) <= release(version) <= release(newest):
+            lines.append(f"{package} {version}: tested")
+        else:
+            lines.append(f"{package} {version}: not tested (only {oldest} to {newest})")
+            are_all_tested = False
+
+    if are_all_tested:
         return CheckResult("ok", "\n".join(lines))
-    return CheckResult("warn", "\n".join(lines), "an untested version is tried; test its resume with: lmres rehearse")
+    return CheckResult(
+        "warn", "\n".join(lines), "an untested version may still work; test a resume with: lmres rehearse"
+    )

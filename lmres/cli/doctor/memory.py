@@ -16,8 +16,8 @@ MIN_FREE_BYTES = 2 << 30
 _USES = (
     ("the newest snapshot and the next one; without them nothing is protected", "shard over more hosts"),
     ("copies for other hosts, so that a state survives the loss of its host", "lower checkpoint.replicas"),
-    ("two older snapshots, to undo a GPU that computes wrongly", WITHOUT_ANCHORS),
-    ("a checkpoint whose write lasts beyond the next capture", "accept that captures wait for the files"),
+    ("two older snapshots, to roll back after silent data corruption", WITHOUT_ANCHORS),
+    ("a checkpoint that is still being written at the next snapshot", "accept that snapshots wait for the write"),
 )
 """What the memory buys, in the order in which a vault gives it out, and how to do without it."""
 
@@ -27,23 +27,28 @@ def check_memory(policy: Policy | None = None, state_gib: float | None = None, s
     sharded over ``shards`` hosts. Without it, say how large a state fits."""
     policy = policy or Policy()
     memory = psutil.virtual_memory()
-    group = min(cgroups.memory_groups(), key=lambda g: g.free, default=None)
-    free = max(0, memory.available if group is None else min(memory.available, group.free))
-    found = f"{gib(free)} free of {gib(memory.total)}"
+    group = min(cgroups.memory_groups(), key=lambda group: group.free, default=None)
+    free = memory.available
+    if group is not None:
+        free = min(free, group.free)
+    free = max(0, free)
+
+    summary = f"{gib(free)} free of {gib(memory.total)}"
     if group is not None and group.limit < memory.total:
-        found = f"{found}, limited to {gib(group.limit)} by the control group"
+        summary = f"{summary}, limited to {gib(group.limit)} by the control group"
+
     if Checkpointing.of(policy).enabled:
-        room = MemoryRoom(available=free, held=0, fraction=policy.checkpoint.memory_limit_fraction)
-        takes = _what_fits(policy, room.limit)
+        budget = MemoryRoom(available=free, held=0, fraction=policy.checkpoint.memory_limit_fraction)
+        estimate = _what_fits(policy, budget.limit)
         advice = ""
         if state_gib is not None:
-            takes, advice = _what_it_takes(policy, room, round(state_gib * 2**30 / shards), shards)
-        found = f"{found}\na vault may use {gib(room.limit)}, less once the workers run\n{takes}"
+            estimate, advice = _what_it_takes(policy, budget, round(state_gib * 2**30 / shards), shards)
+        summary = f"{summary}\na vault may use {gib(budget.limit)}, less once the workers run\n{estimate}"
         if advice:
-            return CheckResult("warn", found, advice)
+            return CheckResult("warn", summary, advice)
     if free < MIN_FREE_BYTES:
-        return CheckResult("warn", found, "raise the limit, or lower checkpoint.memory_limit_fraction in the policy")
-    return CheckResult("ok", found)
+        return CheckResult("warn", summary, "raise the limit, or lower checkpoint.memory_limit_fraction in the policy")
+    return CheckResult("ok", summary)
 
 
 def _factors(policy: Policy, shards: int) -> list[int]:
@@ -62,12 +67,12 @@ def _factors(policy: Policy, shards: int) -> list[int]:
 def _what_fits(policy: Policy, limit: int) -> str:
     lines = []
     for layout, shards in (("each host has the whole model (DDP)", 1), ("sharded (FSDP)", policy.checkpoint.replicas)):
-        _, least, _, most = _factors(policy, shards)
-        if least < most:
-            less = f"; up to {gib(limit // least)} it is still protected, with {least} x"
+        _, min_factor, _, max_factor = _factors(policy, shards)
+        if min_factor < max_factor:
+            fallback = f"; up to {gib(limit // min_factor)} it is still protected, with {min_factor} x"
         else:
-            less = ""
-        lines.append(f"{layout}: it takes {most} x a host's state of up to {gib(limit // most)}{less}")
+            fallback = ""
+        lines.append(f"{layout}: it takes {max_factor} x a host's state of up to {gib(limit // max_factor)}{fallback}")
     return "\n".join([*lines, "for your model, give --total-state-gib and --sharded-over"])
 
 
@@ -76,9 +81,13 @@ def _what_it_takes(policy: Policy, room: MemoryRoom, state: int, shards: int) ->
     factors = _factors(policy, shards)
     advice = ""
     lines = [f"it takes up to {gib(factors[-1] * state)}: {factors[-1]} x the {gib(state)} of state on one host"]
-    for (before, factor), (use, instead) in zip(pairwise([0, *factors]), _USES, strict=True):
-        if factor > before:
-            fits = room.fits(factor * state)
-            lines.append(f"  {factor - before} x for {use}{'' if fits else ' (DOES NOT FIT)'}")
-            advice = advice or ("" if fits else room.advice(factor * state, instead))
+    for (previous_factor, factor), (purpose, alternative) in zip(pairwise([0, *factors]), _USES, strict=True):
+        if factor <= previous_factor:
+            continue
+        line = f"  {factor - previous_factor} x for {purpose}"
+        if not room.fits(factor * state):
+            line += " (DOES NOT FIT)"
+            if not advice:
+                advice = room.advice(factor * state, alternative)
+        lines.append(line)
     return "\n".join(lines), advice

@@ -29,7 +29,7 @@ MEET_S = 120.0
 CHECK_S = 600.0
 ALL_GPUS = 64
 _POLL_S = 0.05
-_ADVICE = "leave these hosts out, and check their cables, ports and GPUs"
+_ADVICE = "exclude these hosts from the job, and check their cables, ports and GPUs"
 
 
 class _HostResult(msgspec.Struct):
@@ -45,26 +45,31 @@ def check_hosts(endpoint: str | None, count: int) -> CheckResult:
     try:
         host, port = parse_endpoint((endpoint or "").partition(";")[0], count)
     except ConfigError as error:
-        return CheckResult("fail", str(error), "give all doctors the same --rdzv-endpoint, with a free port")
+        return CheckResult("fail", str(error), "use the same --rdzv-endpoint, with a free port, on all hosts")
+
     try:
         store, is_server, address = _meet(host, port)
-        if (index := store.add("hosts", 1) - 1) >= count:
-            return CheckResult("fail", f"found more than {count} doctors at {host}:{port}", "give all the same --hosts")
+        index = store.add("hosts", 1) - 1
+        if index >= count:
+            summary = f"more than {count} hosts joined the check at {host}:{port}"
+            return CheckResult("fail", summary, "set --hosts to the number of hosts, on all of them")
+
         store.set(f"name/{index}", f"{socket.gethostname()} ({address}, number {index})")
         store.wait([f"name/{count - 1}"])
         store.set_timeout(timedelta(seconds=CHECK_S))
         store.set(f"verdict/{index}", msgspec.json.encode(_take_part(store, index, count, address)))
+
         if is_server:
-            by_host = [msgspec.json.decode(store.get(f"verdict/{n}"), type=_HostResult) for n in range(count)]
+            by_host = [msgspec.json.decode(store.get(f"verdict/{peer}"), type=_HostResult) for peer in range(count)]
             store.set("result", msgspec.json.encode(_summary(by_host)))
         result = msgspec.json.decode(store.get("result"), type=CheckResult)
         if is_server:
-            store.wait([f"left/{n}" for n in range(count) if n != index])
+            store.wait([f"left/{peer}" for peer in range(count) if peer != index])
         else:
             store.set(f"left/{index}", "")
     except (DistError, StoreUnavailable) as error:
-        found = f"the {count} doctors have not met at {host}:{port}: {str(error).splitlines()[0]}"
-        return CheckResult("fail", found, f"start this command on all hosts within {MEET_S:g} s, before the job")
+        summary = f"the rendezvous of {count} hosts at {host}:{port} failed: {str(error).splitlines()[0]}"
+        return CheckResult("fail", summary, f"start this command on all hosts within {MEET_S:g} s, before the job")
     return result
 
 
@@ -73,38 +78,38 @@ def _meet(host: str, port: int) -> tuple[Store, bool, str]:
     from torch.distributed import DistError, TCPStore
 
     addresses = resolve(host, timeout_s=MEET_S)
-    limit = timedelta(seconds=MEET_S)
+    timeout = timedelta(seconds=MEET_S)
     store = None
     is_server = is_local_endpoint(addresses, override=None)
-    try:
-        if is_server:
-            store = TCPStore(host, port, is_master=True, wait_for_workers=False, timeout=limit)
-        else:
-            store = None
-    except DistError:  # another doctor of this host has the port
-        is_server = False
-    store = store or TCPStore(host, port, is_master=False, timeout=limit)
+    if is_server:
+        try:
+            store = TCPStore(host, port, is_master=True, wait_for_workers=False, timeout=timeout)
+        except DistError:  # another doctor of this host has the port
+            is_server = False
+    if store is None:
+        store = TCPStore(host, port, is_master=False, timeout=timeout)
+
     with socket.create_connection((host, port), MEET_S) as connection:
-        local = connection.getsockname()[0]
-    return store, is_server, advertised_address(local_addr=None, endpoint_host=host, connected_address=local)
+        local_address = connection.getsockname()[0]
+    return store, is_server, advertised_address(local_addr=None, endpoint_host=host, connected_address=local_address)
 
 
 def _take_part(store: Store, index: int, count: int, address: str) -> _HostResult:
     from lmres.scout.health.probes.ring import RingCheck
     from lmres.scout.health.probes.run import CheckedHost
 
-    near = dict.fromkeys((index + step) % count for step in (0, 1, -1))
+    neighbors = dict.fromkeys((index + offset) % count for offset in (0, 1, -1))
     # Only the neighbours need names.
-    ring = tuple(store.get(f"name/{n}").decode() if n in near else str(n) for n in range(count))
-    me = ring[index]
+    ring = tuple(store.get(f"name/{peer}").decode() if peer in neighbors else str(peer) for peer in range(count))
+    local_name = ring[index]
     host = CheckedHost(folder=Path(gettempdir()), address=lambda: address)
-    check = RingCheck(PairCheck(node_id="", by=me, token=""), ring, host, gpus=ALL_GPUS, shares_gpus=True)
+    check = RingCheck(PairCheck(node_id="", by=local_name, token=""), ring, host, gpus=ALL_GPUS, shares_gpus=True)
     try:
         while True:
             record = check.record
-            store.set(f"check/{me}", msgspec.json.encode(record))
+            store.set(f"check/{local_name}", msgspec.json.encode(record))
             if record.is_done:
-                return _HostResult(me, check.fault, record)
+                return _HostResult(local_name, check.fault, record)
             keys = [f"check/{name}" for name in check.partners if store.check([f"check/{name}"])]
             check.see([msgspec.json.decode(store.get(key), type=PairCheck) for key in keys])
             time.sleep(_POLL_S)
@@ -114,19 +119,30 @@ def _take_part(store: Store, index: int, count: int, address: str) -> _HostResul
 
 def _summary(by_host: list[_HostResult]) -> CheckResult:
     count = len(by_host)
-    results = [each for host in by_host for each in host.record.results.values()]
-    reasons = {v.name: v.fault or (v.record.unchecked and f"no matrix product: {v.record.unchecked}") for v in by_host}
-    if faults := [plain_text(f"{name}: {reason}") for name, reason in reasons.items() if reason]:
+    faults = []
+    for host in by_host:
+        if host.fault:
+            faults.append(plain_text(f"{host.name}: {host.fault}"))
+        elif host.record.unchecked:
+            faults.append(plain_text(f"{host.name}: the matrix product test could not run: {host.record.unchecked}"))
+    if faults:
         return CheckResult("fail", "\n".join([f"{len(faults)} of {count} hosts are at fault", *faults[:32]]), _ADVICE)
-    unsure = [v.name for v in by_host if v.fault is None or any(each.error for each in v.record.results.values())]
-    if unsure:
-        error = next((each.error for each in results if each.error), "a partner has not come")
-        found = plain_text(f"collectives fail on {some_names(unsure)}, and no single host is at fault: {error}")
+
+    results = [result for host in by_host for result in host.record.results.values()]
+    unverified = [
+        host.name
+        for host in by_host
+        if host.fault is None or any(result.error for result in host.record.results.values())
+    ]
+    if unverified:
+        error = next((result.error for result in results if result.error), "a partner host did not join the check")
+        summary = plain_text(f"collectives fail on {some_names(unverified)}, and no single host is at fault: {error}")
         advice = "check the switches, the firewall and NCCL_SOCKET_IFNAME or GLOO_SOCKET_IFNAME"
-        return CheckResult("fail", found, advice)
-    found = f"{counted(count, 'host has', 'hosts have')} passed"
+        return CheckResult("fail", summary, advice)
+
+    summary = f"{counted(count, 'host has', 'hosts have')} passed"
     if results:
-        speeds = [each.bytes_per_s / 1e6 for each in results]
+        speeds = [result.bytes_per_s / 1e6 for result in results]
         backend = "NCCL" if results[0].devices else "gloo"
-        found += f"; all-reduces in pairs ran at {min(speeds):.0f} to {max(speeds):.0f} MB/s with {backend}"
-    return CheckResult("ok", found)
+        summary += f"; all-reduces in pairs ran at {min(speeds):.0f} to {max(speeds):.0f} MB/s with {backend}"
+    return CheckResult("ok", summary)

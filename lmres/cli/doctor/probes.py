@@ -13,9 +13,9 @@ from lmres.gemini.protocol.messages import Assignment, VaultOptions
 from lmres.system.storage_url import is_url
 
 RESULT = "result: "
-VAULT_ADVICE = "no state would be kept: allow what the message names (limits, seccomp profile), or use another Python"
-DIRECTORY_ADVICE = "no file would be written: check the mount and its rights, or change checkpoint.durable.directory"
-BUCKET_ADVICE = "no file would be written: do as the message says, or change checkpoint.durable.directory"
+VAULT_ADVICE = "snapshots would fail: lift the restriction (resource limits, seccomp profile), or use another Python"
+DIRECTORY_ADVICE = "checkpoints would fail: check the mount and its permissions, or change checkpoint.durable.directory"
+BUCKET_ADVICE = "checkpoints would fail: fix the storage error, or change checkpoint.durable.directory"
 
 
 def try_vault(folder: str | Path) -> CheckResult:
@@ -35,16 +35,16 @@ def try_vault(folder: str | Path) -> CheckResult:
 
 def try_directory(directory: str | Path) -> CheckResult:
     """Write, rename and remove a file, as the writer of snapshots does."""
-    found = probe(directory)
-    if found.problem:
-        return CheckResult("fail", found.problem, BUCKET_ADVICE if is_url(directory) else DIRECTORY_ADVICE)
+    result = probe(directory)
+    if result.problem:
+        return CheckResult("fail", result.problem, BUCKET_ADVICE if is_url(directory) else DIRECTORY_ADVICE)
     if is_url(directory):
         return CheckResult("ok", f"a file was written, read and removed in {directory}")
-    if not found.renames:
-        return CheckResult("ok", f"{directory} has no rename, so files are written under their final names; that works")
+    if not result.renames:
+        return CheckResult("ok", f"{directory} does not support rename, so files are written under their final names")
     return CheckResult("ok", f"a file was written, renamed and removed in {directory}")
 
 
 if __name__ == "__main__":
-    found = {"vault": try_vault, "directory": try_directory}[sys.argv[1]](sys.argv[2])
-    print(RESULT + msgspec.json.encode(found).decode())
+    trial = {"vault": try_vault, "directory": try_directory}[sys.argv[1]]
+    print(RESULT + msgspec.json.encode(trial(sys.argv[2])).decode())

@@ -38,22 +38,28 @@ MAX_CLOCK_DIFFERENCE_S = 2.0
 def check_run(run: RunAddress | None, policy_file: str | None) -> dict[str, CheckResult]:
     """Return what differs between the hosts of the run, and which of them this host can not reach."""
     if run is None:
-        found = "no run given; give --rdzv-endpoint and --rdzv-id of a running run to compare its hosts"
-        return {"run": CheckResult("skip", found)}
+        summary = "no run given; give --rdzv-endpoint and --rdzv-id of a running run to compare its hosts"
+        return {"run": CheckResult("skip", summary)}
     try:
         with Observer(run) as observer:
-            status, policy = observer.status(), run_policy(observer.read().view.config)
+            status = observer.status()
+            policy = run_policy(observer.read().view.config)
     except NoSuchRun as error:
         return {"run": CheckResult("skip", clean(error), "if it has started, correct --rdzv-endpoint and --rdzv-id")}
+
     nodes = [node for node in status.nodes if node.role != "gone"]
+    clock_offsets_s = {node.node_id: node.clock_ahead_s for node in nodes if node.clock_ahead_s is not None}
+    vaults = {node.node_id: node.state for node in nodes if node.state is not None}
     findings = {
         "run_versions": check_versions(nodes),
-        "run_clocks": check_clocks({n.node_id: n.clock_ahead_s for n in nodes if n.clock_ahead_s is not None}),
+        "run_clocks": check_clocks(clock_offsets_s),
         "run_ports": check_ports(nodes),
-        "run_memory": check_budgets({n.node_id: n.state for n in nodes if n.state is not None}),
-        "run_bandwidth": check_bandwidth({n.node_id: n.state.bytes_per_s for n in nodes if n.state is not None}),
+        "run_memory": check_budgets(vaults),
+        "run_bandwidth": check_bandwidth({node_id: vault.bytes_per_s for node_id, vault in vaults.items()}),
     }
-    if detours := [f"{clean(n.node_id)}: {clean(n.state.detour)}" for n in nodes if n.state and n.state.detour]:
+
+    detours = [f"{clean(node_id)}: {clean(vault.detour)}" for node_id, vault in vaults.items() if vault.detour]
+    if detours:
         findings["run_copy_network"] = CheckResult("warn", "\n".join(detours))
     if policy_file is not None:
         findings["run_policy"] = check_same_policy(policy, policy_file)
@@ -77,35 +83,40 @@ def check_compaction(run: RunAddress | None) -> CheckResult:
     """
     if run is None or run.store.type != "etcd":
         return CheckResult("skip", "no etcd given; give --rdzv-endpoint and --store-type etcd to check one")
-    unused = f"{run.keys.base}doctor/"
+    unused_prefix = f"{run.keys.base}doctor/"
     try:
         with closing(open_store(run.store, client_id="doctor", role="observer")) as store:
-            revision = store.transact(Txn(success=(Get(key=unused),)), timeout_ms=TIMEOUT_MS).revision
-            has_compacted = store.wait((unused,), after_revision=0, timeout_ms=WATCH_MS)
+            revision = store.transact(Txn(success=(Get(key=unused_prefix),)), timeout_ms=TIMEOUT_MS).revision
+            has_compacted = store.wait((unused_prefix,), after_revision=0, timeout_ms=WATCH_MS)
     except (StoreDenied, ConfigError) as error:
         return CheckResult("fail", str(error), "give the same --rdzv-conf as to torchrun")
     except StoreError as error:
-        return CheckResult("skip", f"no etcd answers, which is fine if the agents are to start it: {error}")
+        return CheckResult("skip", f"etcd is not reachable, which is fine if the agents will start it: {error}")
+
     if has_compacted:
         return CheckResult("ok", f"etcd has compacted its history (it is at revision {revision})")
     return CheckResult(
         "warn",
         f"etcd has never compacted its history (it is at revision {revision}); a long run would fill it",
-        "start etcd with --auto-compaction-retention=5m; one that has it, or that agents started, is just too young",
+        "start etcd with --auto-compaction-retention=5m; if it has that flag or the agents started it, ignore this",
     )
 
 
 def check_versions(nodes: Sequence[NodeStatus]) -> CheckResult:
     """Compare what is installed on the hosts, this one included."""
-    here = versions()
-    different: list[str] = []
-    for name, version in here.items():
+    local_versions = versions()
+    mismatches: list[str] = []
+    for name, version in local_versions.items():
         text = differences({HERE: version, **{node.node_id: getattr(node, name) for node in nodes}})
-        different += [f"{name}: {text}"] if text else []
-    if different:
-        advice = "install the same versions on all hosts; others may compute other results, or be slower"
-        return CheckResult("warn", "\n".join(different), advice)
-    return CheckResult("ok", f"{counted(len(nodes), 'node')} and {HERE} have the same versions of {', '.join(here)}")
+        if text:
+            mismatches.append(f"{name}: {text}")
+
+    if mismatches:
+        advice = "install the same versions on all hosts; different versions may give different results or be slower"
+        return CheckResult("warn", "\n".join(mismatches), advice)
+    return CheckResult(
+        "ok", f"{counted(len(nodes), 'node')} and {HERE} have the same versions of {', '.join(local_versions)}"
+    )
 
 
 def differences(values: Mapping[str, str]) -> str:
@@ -124,13 +135,13 @@ def check_clocks(ahead_s: Mapping[str, float]) -> CheckResult:
     if not ahead_s:
         return CheckResult("skip", "no node has sent a heartbeat with its time")
     all_clocks = {HERE: 0.0, **ahead_s}
-    first = min(all_clocks, key=all_clocks.__getitem__)
-    last = max(all_clocks, key=all_clocks.__getitem__)
-    apart_s = all_clocks[last] - all_clocks[first]
-    if apart_s > MAX_CLOCK_DIFFERENCE_S:
-        found = f"the clock of {clean(last)} is {apart_s:.1f} s ahead of that of {clean(first)}"
+    earliest = min(all_clocks, key=all_clocks.__getitem__)
+    latest = max(all_clocks, key=all_clocks.__getitem__)
+    skew_s = all_clocks[latest] - all_clocks[earliest]
+    if skew_s > MAX_CLOCK_DIFFERENCE_S:
+        summary = f"the clock of {clean(latest)} is {skew_s:.1f} s ahead of that of {clean(earliest)}"
         advice = "synchronize the clocks (chrony or ntpd); training continues, but logs and incidents show wrong times"
-        return CheckResult("warn", found, advice)
+        return CheckResult("warn", summary, advice)
     clocks = f"the clocks of {counted(len(ahead_s), 'node')} and {HERE}"
     return CheckResult("ok", f"{clocks} agree within {MAX_CLOCK_DIFFERENCE_S:g} s")
 
@@ -139,8 +150,10 @@ def check_ports(nodes: Sequence[NodeStatus]) -> CheckResult:
     """Connect to each agent, as its neighbours do, and pass on what the vaults say about each other."""
     with ThreadPoolExecutor(CONNECTIONS) as pool:
         problems = list(filter(None, pool.map(_refusal, (node for node in nodes if node.pulse_port))))
-    vaults = {node.node_id: node.state.problem for node in nodes if node.state is not None}
-    problems += [f"{clean(node_id)}: {clean(why)}" for node_id, why in vaults.items() if UNREACHABLE in why]
+    vault_problems = {node.node_id: node.state.problem for node in nodes if node.state is not None}
+    problems += [
+        f"{clean(node_id)}: {clean(problem)}" for node_id, problem in vault_problems.items() if UNREACHABLE in problem
+    ]
     if problems:
         advice = "allow TCP between all hosts of the run, or name the open ports (ports=29400-29440 in --rdzv-conf)"
         return CheckResult("fail", "\n".join(problems), advice)
@@ -151,29 +164,38 @@ def check_bandwidth(bytes_per_s: Mapping[str, int]) -> CheckResult:
     """Compare how fast the vaults have received their copies; 0: not known. A test transfer would slow the training."""
     rates = {node_id: rate / 1e6 for node_id, rate in bytes_per_s.items() if rate}
     if not rates:
-        return CheckResult("skip", "no vault has received a large copy; replicas need none of the state they share")
-    usual = statistics.median_high(rates.values())
-    found = f"vaults receive copies with {usual:.0f} MB/s (median of {len(rates)})"
-    slow = [f"{clean(node_id)} with {rate:.0f} MB/s" for node_id, rate in rates.items() if rate * MAX_SLOWDOWN < usual]
+        return CheckResult(
+            "skip", "no snapshot copy was large enough to measure; state that replicas share is not copied"
+        )
+
+    median_rate = statistics.median_high(rates.values())
+    summary = f"vaults receive copies with {median_rate:.0f} MB/s (median of {len(rates)})"
+    slow = [
+        f"{clean(node_id)} with {rate:.0f} MB/s" for node_id, rate in rates.items() if rate * MAX_SLOWDOWN < median_rate
+    ]
     if slow:
         advice = "check the links of these hosts and of their peers; checkpoint.copy_network chooses the network"
-        return CheckResult("warn", f"{found}, but {first_few(slow, 20)}", advice)
-    return CheckResult("ok", found)
+        return CheckResult("warn", f"{summary}, but {first_few(slow, 20)}", advice)
+    return CheckResult("ok", summary)
 
 
 def check_budgets(states: Mapping[str, VaultSummary]) -> CheckResult:
     """Pass on what fits into the memory of each node's vault."""
-    known = {node_id: state for node_id, state in states.items() if state.buffers is not None and state.state_bytes}
-    if not known:
+    sized_vaults = {
+        node_id: state for node_id, state in states.items() if state.buffers is not None and state.state_bytes
+    }
+    if not sized_vaults:
         return CheckResult("skip", "no vault knows the size of the training state yet")
-    for lacks, text in NO_MEMORY_FOR.items():
-        nodes = [node_id for node_id, state in known.items() if state.lacks == lacks]
+    for shortage, text in NO_MEMORY_FOR.items():
+        nodes = [node_id for node_id, state in sized_vaults.items() if state.lacks == shortage]
         if nodes:
-            found = f"{clean(first_few(nodes, 20))}: {text}"
-            return CheckResult("fail" if lacks == "state" else "warn", found, clean(known[nodes[0]].shortage))
-    most = max(known.values(), key=lambda state: state.memory_bytes)
-    used = f"{size_text(most.memory_bytes)} of {size_text(most.memory_limit_bytes)}"
-    return CheckResult("ok", f"everything fits into {counted(len(known), 'vault')}; the largest uses {used}")
+            summary = f"{clean(first_few(nodes, 20))}: {text}"
+            return CheckResult(
+                "fail" if shortage == "state" else "warn", summary, clean(sized_vaults[nodes[0]].shortage)
+            )
+    largest = max(sized_vaults.values(), key=lambda state: state.memory_bytes)
+    used = f"{size_text(largest.memory_bytes)} of {size_text(largest.memory_limit_bytes)}"
+    return CheckResult("ok", f"everything fits into {counted(len(sized_vaults), 'vault')}; the largest uses {used}")
 
 
 def _refusal(node: NodeStatus) -> str:
@@ -181,20 +203,21 @@ def _refusal(node: NodeStatus) -> str:
     try:
         socket.create_connection((node.address, node.pulse_port), timeout=CONNECT_TIMEOUT_S).close()
     except (OSError, OverflowError, ValueError) as error:  # the address and the port come from the store
-        return f"{HERE} can not reach {clean(node.node_id)} at {clean(node.address)} port {node.pulse_port}: {error}"
+        return f"{HERE} cannot reach {clean(node.node_id)} at {clean(node.address)} port {node.pulse_port}: {error}"
     return ""
 
 
 def check_same_policy(policy: Policy | None, file: str) -> CheckResult:
     """Compare the policy file of this host with the policy of the run."""
     try:
-        here = load_policy(file)
+        local_policy = load_policy(file)
     except ConfigError:
-        return CheckResult("skip", "the policy file has errors, see the check of the policy")
+        return CheckResult("skip", "the policy file has errors; see the policy check")
+
     advice = "copy the file from a host of the run; an agent with another policy is refused (exit code 64)"
-    if policy is None or policy_digest(policy) != policy_digest(replace(here, heartbeat=policy.heartbeat)):
+    if policy is None or policy_digest(policy) != policy_digest(replace(local_policy, heartbeat=policy.heartbeat)):
         return CheckResult("fail", f"{file} is not the policy of the run", advice)
-    if policy.heartbeat != here.heartbeat:
-        found = f"{file} is the policy of the run, except for its heartbeat"
-        return CheckResult("warn", found, f"unless the agents get lm_resiliency_heartbeat_timeout_ms, {advice}")
+    if policy.heartbeat != local_policy.heartbeat:
+        summary = f"{file} is the policy of the run, except for its heartbeat"
+        return CheckResult("warn", summary, f"unless the agents get lm_resiliency_heartbeat_timeout_ms, {advice}")
     return CheckResult("ok", f"{file} is the policy of the run")

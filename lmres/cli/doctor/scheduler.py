@@ -19,11 +19,16 @@ def check_scheduler(policy: Policy | None, env: Mapping[str, str] = os.environ) 
     if "SLURM_JOB_ID" in env:
         try:
             command = ("scontrol", "show", "config")
-            done = subprocess.run(command, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S, check=True)
+            process = subprocess.run(command, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S, check=True)
         except (OSError, subprocess.SubprocessError) as error:  # a container may have no Slurm inside
-            return CheckResult("skip", f"Slurm can not be asked for its limits here: {error}")
-        end = env.get("SLURM_JOB_END_TIME", "")  # since Slurm 23.02
-        return check_slurm(done.stdout, policy, max(0.0, int(end) - time.time()) if end.isdigit() else None)
+            return CheckResult("skip", f"failed to query Slurm's limits with scontrol: {error}")
+
+        end_time = env.get("SLURM_JOB_END_TIME", "")  # since Slurm 23.02
+        remaining_s = None
+        if end_time.isdigit():
+            remaining_s = max(0.0, int(end_time) - time.time())
+        return check_slurm(process.stdout, policy, remaining_s)
+
     if "KUBERNETES_SERVICE_HOST" in env or Path("/var/run/secrets/kubernetes.io").exists():
         return check_pod(Path("/proc/1/comm").read_text().strip(), policy)
     return CheckResult("skip", "this process was started neither by Slurm nor in Kubernetes")
@@ -31,24 +36,28 @@ def check_scheduler(policy: Policy | None, env: Mapping[str, str] = os.environ) 
 
 def check_slurm(config: str, policy: Policy | None, left_s: float | None = None) -> CheckResult:
     """``config``: what ``scontrol show config`` prints. ``left_s``: the time until the job's time limit."""
-    limit = re.search(r"^KillWait\s*=\s*(\d+)", config, re.MULTILINE)
-    if limit is None:
-        return CheckResult("skip", "Slurm does not say how long it waits before it kills a job (KillWait)")
-    found = f"Slurm kills a job {limit[1]} s after SIGTERM (KillWait)"
+    match = re.search(r"^KillWait\s*=\s*(\d+)", config, re.MULTILINE)
+    if match is None:
+        return CheckResult(
+            "skip", "Slurm's configuration has no KillWait, so its grace period after SIGTERM is unknown"
+        )
+
+    kill_wait_s = int(match[1])
+    summary = f"Slurm kills a job {kill_wait_s} s after SIGTERM (KillWait)"
     if left_s is not None:
-        found = f"this job's time limit is in {left_s / 60:.0f} min; {found}"
-    if policy is not None and policy.recovery.leave_within_s >= int(limit[1]):
-        found = f"{found}, but agents take up to {policy.recovery.leave_within_s:g} s to save the state"
-        return CheckResult("warn", found, f"set recovery.leave_within_s below {limit[1]} in the policy")
-    return _saved(found, policy)
+        summary = f"this job's time limit is in {left_s / 60:.0f} min; {summary}"
+    if policy is not None and policy.recovery.leave_within_s >= kill_wait_s:
+        summary = f"{summary}, but agents take up to {policy.recovery.leave_within_s:g} s to save the state"
+        return CheckResult("warn", summary, f"set recovery.leave_within_s below {kill_wait_s} in the policy")
+    return _saved(summary, policy)
 
 
 def check_pod(first_process: str, policy: Policy | None) -> CheckResult:
     """``first_process``: the name of the container's first process, the only one that gets SIGTERM."""
     if first_process in SHELLS:
-        found = f"the first process of this container is {first_process}, which does not pass SIGTERM on to torchrun"
+        summary = f"the first process of this container is {first_process}, which does not pass SIGTERM on to torchrun"
         advice = "start torchrun directly, or with exec; else no state is saved when the pod is deleted"
-        return CheckResult("warn", found, advice)
+        return CheckResult("warn", summary, advice)
     # The grace period of a pod can not be read in the pod.
     leave_s = (policy or Policy()).recovery.leave_within_s
     return _saved(f"terminationGracePeriodSeconds of this pod must be more than {leave_s:g} (leave_within_s)", policy)
@@ -57,6 +66,6 @@ def check_pod(first_process: str, policy: Policy | None) -> CheckResult:
 def _saved(found: str, policy: Policy | None) -> CheckResult:
     if policy is not None and policy.checkpoint.durable.directory is None:
         found = f"{found}; the state is lost when the job ends, because it is only in memory"
-        advice = "name a folder that all hosts share in the policy: checkpoint.durable.directory"
+        advice = "set checkpoint.durable.directory in the policy to a folder that all hosts share"
         return CheckResult("warn", found, advice)
     return CheckResult("ok", found)

@@ -58,55 +58,64 @@ Judge = Callable[[Node], CheckResult | str | None]
 
 def run_trials(directory: str | None, limit_s: float = LIMIT_S) -> dict[str, CheckResult]:
     """Return the result of each trial. ``directory``: the durable one. This process must have no other threads."""
-    with tempfile.TemporaryDirectory(prefix="lmres-doctor-") as name, ExitStack() as stack:
-        folder = Path(name)
+    with tempfile.TemporaryDirectory(prefix="lmres-doctor-") as temp_dir, ExitStack() as stack:
+        folder = Path(temp_dir)
 
-        def probe(kind: str, argument: str) -> tuple[Node, Judge]:
+        def start_probe(kind: str, argument: str) -> tuple[Node, Judge]:
             cluster: Cluster = stack.enter_context(Cluster(folder / kind))
             return cluster.run("doctor", [sys.executable, "-m", probes.__name__, kind, argument]), _judge_probe
 
-        def agent(mode: str) -> tuple[Node, Judge]:
+        def start_agent(mode: str) -> tuple[Node, Judge]:
             program = (str(shutil.copy(PROGRAM, folder / f"{mode}.py")), mode)  # files of lmres are not the user's
             policy = POLICY.format(mode=mode)
             cluster = ForkedCluster(folder / mode, "1", max_restarts=0, policy=policy, env=ENVIRONMENT, program=program)
             stack.enter_context(cluster)
             return cluster.start("doctor", args={"--local-addr": "127.0.0.1"}), partial(_judge_agent, mode)
 
-        trials = {"vault": probe("vault", name), "capture": agent("restart"), "quorum": agent("quorum")}
+        trials = {
+            "vault": start_probe("vault", temp_dir),
+            "capture": start_agent("restart"),
+            "quorum": start_agent("quorum"),
+        }
         if directory is not None:
-            trials["directory"] = probe("directory", directory)
-        end_s = time.monotonic() + limit_s
-        found = {check: _result(check, *trial, end_s, limit_s) for check, trial in trials.items()}
-    found.setdefault("directory", CheckResult("skip", "no checkpoint.durable.directory given (--policy FILE)"))
-    return found
+            trials["directory"] = start_probe("directory", directory)
+        deadline_s = time.monotonic() + limit_s
+        results = {check: _result(check, *trial, deadline_s, limit_s) for check, trial in trials.items()}
+    results.setdefault("directory", CheckResult("skip", "no checkpoint.durable.directory given (--policy FILE)"))
+    return results
 
 
 def _result(check: str, node: Node, judge: Judge, end_s: float, limit_s: float) -> CheckResult:
     while True:
         code = node.process.poll()  # before it is judged: it may end just after its result
-        found = judge(node)
-        if isinstance(found, CheckResult):
-            return found
-        if found is None and code is not None:
-            found = f"the trial ended with exit code {code}"
-        if found is not None:
+        outcome = judge(node)
+        if isinstance(outcome, CheckResult):
+            return outcome
+
+        if outcome is None and code is not None:
+            outcome = f"the trial ended with exit code {code}"
+        if outcome is not None:
             with suppress(ClusterError):  # an agent that crashes prints the cause last
                 wait_until("the end of a failed trial", lambda: not node.is_alive, LAST_WORDS_S)
-        elif time.monotonic() > end_s:
-            found = f"the trial had no result after {limit_s:g} s (--trial-limit)"
-        if found is not None:
-            lines = [line for line in node.log.splitlines() if line.strip()]
-            errors = [line for line in lines if _EXCEPTION.match(line) and "ChildFailedError" not in line]
-            last_words = [line for line in dict.fromkeys(errors or lines) if line not in found][-LAST_LINES:]
-            return CheckResult("fail", "\n".join([found, *last_words]), _ADVICE[check])
+            return _failure_with_log(check, node, outcome)
+
+        if time.monotonic() > end_s:
+            return _failure_with_log(check, node, f"the trial had no result after {limit_s:g} s (--trial-limit)")
         time.sleep(POLL_S)
 
 
+def _failure_with_log(check: str, node: Node, reason: str) -> CheckResult:
+    lines = [line for line in node.log.splitlines() if line.strip()]
+    errors = [line for line in lines if _EXCEPTION.match(line) and "ChildFailedError" not in line]
+    new_lines = [line for line in dict.fromkeys(errors or lines) if line not in reason]
+    return CheckResult("fail", "\n".join([reason, *new_lines[-LAST_LINES:]]), _ADVICE[check])
+
+
 def _judge_probe(node: Node) -> CheckResult | None:
-    said = next((line for line in node.log_lines() if line.startswith(probes.RESULT)), None)
-    if said is None:
+    result_line = next((line for line in node.log_lines() if line.startswith(probes.RESULT)), None)
+    if result_line is None:
         return None
-    return msgspec.json.decode(said.removeprefix(probes.RESULT), type=CheckResult)
+    return msgspec.json.decode(result_line.removeprefix(probes.RESULT), type=CheckResult)
 
 
 def _judge_agent(mode: str, node: Node) -> CheckResult | str | None:
@@ -115,10 +124,11 @@ def _judge_agent(mode: str, node: Node) -> CheckResult | str | None:
     faults = [f"the worker failed: {event['detail']}" for event in node.events("fault_detected")]
     if mode == "restart":
         for event in node.events("checkpoint_captured"):
-            found = f"an agent attached to a worker, and its vault got the state of step {event['step']}"
-            return CheckResult("ok", found)
-        lost = (e["reason"] for e in node.events("protection_off") if "checkpoint" in e["parts"])
-        faults += [f"the state is not captured: {reason}" for reason in lost]
+            summary = f"an agent attached to a worker, and its vault got the state of step {event['step']}"
+            return CheckResult("ok", summary)
+        for event in node.events("protection_off"):
+            if "checkpoint" in event["parts"]:
+                faults.append(f"failed to take a snapshot: {event['reason']}")
     return next(iter(faults), None)
 
 
@@ -141,8 +151,9 @@ class _Fork:
 
     def poll(self) -> int | None:
         if self._code is None:
-            ended, status = os.waitpid(self.pid, os.WNOHANG)
-            self._code = os.waitstatus_to_exitcode(status) if ended else None
+            exited_pid, status = os.waitpid(self.pid, os.WNOHANG)
+            if exited_pid:
+                self._code = os.waitstatus_to_exitcode(status)
         return self._code
 
     def wait(self, timeout: float) -> int:
@@ -171,8 +182,11 @@ def _become(argv: list[str], env: dict[str, str], output: int) -> NoReturn:
         sys.modules.pop(argv[0], None)
         runpy.run_module(argv[0], run_name="__main__", alter_sys=True)
         code = 0
-    except SystemExit as end:
-        code = end.code if isinstance(end.code, int) else int(end.code is not None)
+    except SystemExit as exit_request:
+        if exit_request.code is None:
+            code = 0
+        elif isinstance(exit_request.code, int):
+            code = exit_request.code
     except BaseException:
         traceback.print_exc()
     finally:

@@ -104,17 +104,22 @@ def sign_of_work(
     """
     if any(_DEBUGGER.search(frame) for frame in now.main.frames):
         return Activity.DEBUGGER
-    earlier = {thread.thread_id: thread for thread in before.others}
-    threads = [(earlier.get(thread.thread_id, thread), thread) for thread in now.others if not _is_ours(thread)]
+
+    previous_by_id = {thread.thread_id: thread for thread in before.others}
+    sample_pairs = [
+        (previous_by_id.get(thread.thread_id, thread), thread) for thread in now.others if not _is_ours(thread)
+    ]
     busy_ms = max(20, (now.at_ms - before.at_ms) * BUSY_PERCENT // 100)  # the kernel counts in ticks of 10 ms
-    busy_threads = [new for old, new in threads if _is_busy(old, new, busy_ms, uses_gpu=now.uses_gpu)]
+    busy_threads = [new for old, new in sample_pairs if _is_busy(old, new, busy_ms, uses_gpu=now.uses_gpu)]
     if waits_in_collective(now, phase):
         # The threads of the program do not help a collective. Those of the backend were started by native code.
         is_backend_busy = any(thread.stack is None or not thread.stack.name for thread in busy_threads)
         return Activity.TRANSFERS if is_backend_busy else None
-    if (activity := _main_thread_activity(before, now, usual_places, long_timeout_ms)) is not None:
+
+    activity = _main_thread_activity(before, now, usual_places, long_timeout_ms)
+    if activity is not None:
         return activity
-    if busy_threads or any(_is_on_a_task(thread, usual_places, long_timeout_ms) for _, thread in threads):
+    if busy_threads or any(_is_on_a_task(thread, usual_places, long_timeout_ms) for _, thread in sample_pairs):
         return Activity.THREAD_WORKS
     if now.children_cpu_ms - before.children_cpu_ms >= busy_ms:
         return Activity.CHILD_WORKS
@@ -144,6 +149,7 @@ def _main_thread_activity(
         place = places.classify(main.frames, usual_places)
     polls_gpu = now.uses_gpu and place == "usual line" and _may_poll_gpu(before.main, main)
     has_run = (main.cpu_ms, main.wakeups, main.stack) != (before.main.cpu_ms, before.main.wakeups, before.main.stack)
+
     if (has_run or main.wait == "running") and not polls_gpu:
         return Activity.RUNS
     if main.wait == "unknown":

@@ -117,12 +117,15 @@ def localize(
     """Find the ranks that cause a hang, from the newest report of each active node. ``unheard`` maps nodes without a
     report to their ranks. The order of the reports does not matter. Without an alarm, only a desync is meaningful."""
     graph = WaitGraph(hang_reports, unheard or {}, is_replica=is_replica)
-    certain = _only_rank(graph) or _stopped(graph, direct=True) or _desync(graph)
-    if certain is not None:
-        return _with_excuses(graph, certain)
-    if any(device_state(r) != "idle" for r in graph.ranks.values()):  # else all have started what they have entered
+    direct_diagnosis = _only_rank(graph) or _stopped(graph, direct=True) or _desync(graph)
+    if direct_diagnosis is not None:
+        return _with_excuses(graph, direct_diagnosis)
+
+    # While all devices are idle, every rank has started the collectives that it has entered.
+    if any(device_state(rank) != "idle" for rank in graph.ranks.values()):
         return _with_excuses(graph, _on_devices(graph))
-    found = (
+
+    diagnosis = (
         _blocking_ranks(graph)
         or _stopped(graph, direct=False)
         or _waiting_roots(graph)
@@ -132,9 +135,9 @@ def localize(
         or _none_returns(graph)
         or _quiet_ranks(graph)
     )
-    if _wait_may_be_over(graph, found):
-        return replace(found, excused=True)
-    return _with_excuses(graph, found)
+    if _wait_may_be_over(graph, diagnosis):
+        return replace(diagnosis, excused=True)
+    return _with_excuses(graph, diagnosis)
 
 
 def localize_timeout(hang_reports: Iterable[HangReport], aborted: Collection[int]) -> Localized | None:
@@ -144,20 +147,30 @@ def localize_timeout(hang_reports: Iterable[HangReport], aborted: Collection[int
     The program's timeout is over, so nothing is excused. A root is at fault if it was quiet for half of the wait.
     """
     reports = list(hang_reports)
-    devices = {w.rank: w.device for s in reports for w in s.workers if w.rank in aborted and w.device is not None}
-    stall_ms, rank = max(((d.stall_ms, n) for n, d in devices.items()), default=(0, 0))
+    aborted_devices = {}
+    for report in reports:
+        for worker in report.workers:
+            if worker.rank in aborted and worker.device is not None:
+                aborted_devices[worker.rank] = worker.device
+    if not aborted_devices:
+        return None
+    stall_ms, rank = max((device.stall_ms, rank) for rank, device in aborted_devices.items())
     if stall_ms < LEAST_STALL_MS:
         return None
-    shorter = (
-        replace(s, auto=True, workers=tuple(replace(w, timeout_ms=stall_ms // 2) for w in s.workers)) for s in reports
-    )
-    graph = WaitGraph(shorter, {})
-    found = _stopped(graph, direct=True) or _on_devices(graph)
-    is_stalled = stall_ms >= LONG_STALL_MS or any(d.quiet_ms >= LEAST_STALL_MS for d in devices.values())
-    if found.verdict != "attributed" and not is_stalled:
+
+    graph = WaitGraph((_with_timeout(report, stall_ms // 2) for report in reports), {})
+    diagnosis = _stopped(graph, direct=True) or _on_devices(graph)
+    is_still_stalled = any(device.quiet_ms >= LEAST_STALL_MS for device in aborted_devices.values())
+    if diagnosis.verdict != "attributed" and stall_ms < LONG_STALL_MS and not is_still_stalled:
         return None
-    ended = f"{graph.ranks[rank].named} was aborted after its GPU had stood still for {seconds(stall_ms)}"
-    return replace(found, excused=False, detail=_bounded(f"{found.detail}; {ended}"))
+
+    abort_text = f"{graph.ranks[rank].named} was aborted after its GPU made no progress for {seconds(stall_ms)}"
+    return replace(diagnosis, excused=False, detail=_bounded(f"{diagnosis.detail}; {abort_text}"))
+
+
+def _with_timeout(report: HangReport, timeout_ms: int) -> HangReport:
+    workers = tuple(replace(worker, timeout_ms=timeout_ms) for worker in report.workers)
+    return replace(report, auto=True, workers=workers)
 
 
 # -- excuses that hold whatever the rule ------------------------------------------------------------------------------
@@ -165,57 +178,74 @@ def localize_timeout(hang_reports: Iterable[HangReport], aborted: Collection[int
 
 def _wait_may_be_over(graph: WaitGraph, found: Localized) -> bool:
     """Return whether the verdict rests on ranks that wait, and that may have been released since they were observed."""
-    suspects = {s.rank for s in found.suspects}
-    if any(r.is_stopped for r in graph.ranks.values() if r.number in suspects):
+    suspects = {suspect.rank for suspect in found.suspects}
+    if any(rank.is_stopped for rank in graph.ranks.values() if rank.number in suspects):
         return False
-    quiet = [r for r in graph.ranks.values() if r.is_quiet]
-    quiet = [r for r in quiet if r.number in suspects] or quiet
-    if not quiet or not all(_waits(graph, r) for r in quiet):
+
+    timed_out = [rank for rank in graph.ranks.values() if rank.is_quiet]
+    timed_out = [rank for rank in timed_out if rank.number in suspects] or timed_out
+    if not timed_out or not all(_waits(graph, rank) for rank in timed_out):
         return False
-    timeout_ms = min(r.timeout_ms for r in quiet)
-    moved = {n for n, r in graph.ranks.items() if r.makes_progress and 2 * r.observation.quiet_ms < timeout_ms}
-    waiting = {r.number for r in quiet}
-    # A member that has just made progress is in a collective too, or beyond that of a waiting member. ``left`` alone
-    # does not show this: the gradient reductions of a backward pass count as completed only after it.
-    for group in graph.groups:
-        ahead = {n: observation for n, observation in group.observations.items() if n in moved}
-        behind = [n for n in group.entered if n in waiting]
-        if ahead and behind:
-            entered = max(s.entered for s in ahead.values())
-            left = max(s.left for s in ahead.values())
-            is_beyond = (
-                entered > group.entered[n] or (group.is_waiting(n) and left >= group.entered[n]) for n in behind
-            )
-            step = max(graph.ranks[n].observation.step for n in ahead)
-            has_finished_step = (entered == group.entered[n] and step > graph.ranks[n].observation.step for n in behind)
-            if any(map(group.is_waiting, ahead)) or any(is_beyond) or any(has_finished_step):
-                return True
+
+    timeout_ms = min(rank.timeout_ms for rank in timed_out)
+    active = {
+        rank.number
+        for rank in graph.ranks.values()
+        if rank.makes_progress and 2 * rank.observation.quiet_ms < timeout_ms
+    }
+    waiting = {rank.number for rank in timed_out}
+    return any(_group_has_advanced(group, active, waiting) for group in graph.groups)
+
+
+def _group_has_advanced(group: GroupProgress, active: set[int], waiting: set[int]) -> bool:
+    """Return whether a member that just made progress is in a collective too, or beyond that of a waiting member."""
+    active_members = [member for member in group.observations if member in active]
+    waiting_members = [member for member in group.entered if member in waiting]
+    if not active_members or not waiting_members:
+        return False
+    if any(map(group.is_waiting, active_members)):
+        return True
+
+    max_entered = max(group.observations[member].entered for member in active_members)
+    max_completed = max(group.observations[member].left for member in active_members)
+    max_step = max(group.ranks[member].observation.step for member in active_members)
+    for member in waiting_members:
+        entered = group.entered[member]
+        if max_entered > entered or (group.is_waiting(member) and max_completed >= entered):
+            return True
+        # ``left`` alone is not enough: the gradient reductions of a backward pass count as completed only after it.
+        if max_entered == entered and max_step > group.ranks[member].observation.step:
+            return True
     return False
 
 
+def _progressed_recently(rank: Rank) -> bool:
+    return 2 * rank.observation.quiet_ms < rank.timeout_ms
+
+
 def _waits(graph: WaitGraph, rank: Rank) -> bool:
-    return rank.is_waiting_inside or any(g.is_waiting(rank.number) for g in graph.groups_of[rank.number])
+    return rank.is_waiting_inside or any(group.is_waiting(rank.number) for group in graph.groups_of[rank.number])
 
 
 def _with_excuses(graph: WaitGraph, found: Localized) -> Localized:
     ranks = graph.ranks.values()
-    if not ranks or found.failure_class != "hang" or any(r.is_stopped for r in ranks):
+    if not ranks or found.failure_class != "hang" or any(rank.is_stopped for rank in ranks):
         return found
-    longest_ms = max(r.observation.quiet_ms for r in ranks)
+    longest_ms = max(rank.observation.quiet_ms for rank in ranks)
 
-    def advances(rank: Rank) -> bool:
+    def is_advancing(rank: Rank) -> bool:
         if rank.observation.blind:  # it still starts, or fetches its state
-            loads = rank.observation.blind == NOT_ARMED and rank.observation.quiet_ms < LONG_STALL_MS
-            return rank.observation.state != "Z" and (loads or longest_ms < SLOW_LEAST_MS)
+            is_loading = rank.observation.blind == NOT_ARMED and rank.observation.quiet_ms < LONG_STALL_MS
+            return rank.observation.state != "Z" and (is_loading or longest_ms < SLOW_LEAST_MS)
         if graph.is_replica and rank.is_waiting_inside:
             return False
         may_wait = rank.phase in ("collective", "backward")
         return rank.makes_progress and (not may_wait or rank.observation.quiet_ms < _MOVING_MS)
 
     # A stream is read up to its place, which may take any time. So may the first batch of an epoch.
-    is_resuming = any(r.observation.on_way_back and advances(r) for r in ranks)
-    is_any_working = any(r.auto and r.observation.activity and device_state(r) != "waits" for r in ranks)
-    is_device_stuck = any(r.is_quiet and device_state(r) == "works" for r in ranks)
+    is_resuming = any(rank.observation.on_way_back and is_advancing(rank) for rank in ranks)
+    is_any_working = any(rank.auto and rank.observation.activity and device_state(rank) != "waits" for rank in ranks)
+    is_device_stuck = any(rank.is_quiet and device_state(rank) == "works" for rank in ranks)
     return replace(found, excused=found.excused or is_resuming or (is_any_working and not is_device_stuck))
 
 
@@ -224,14 +254,14 @@ def _with_excuses(graph: WaitGraph, found: Localized) -> Localized:
 
 def _stopped(graph: WaitGraph, *, direct: bool) -> Localized | None:
     """Name stopped processes. With ``direct``: only those that are behind or whose progress is unknown."""
-    stopped = [r for r in graph.ranks.values() if r.is_stopped]
+    stopped = [rank for rank in graph.ranks.values() if rank.is_stopped]
     if direct:
-        known = {n for g in graph.groups for n in g.entered}
-        stopped = [r for r in stopped if graph.is_behind(r.number) or r.number not in known]
+        observed = {member for group in graph.groups for member in group.entered}
+        stopped = [rank for rank in stopped if graph.is_behind(rank.number) or rank.number not in observed]
     if not stopped:
         return None
-    words = [f"{state_text(r)}: {missing_operation(graph, r)}" for r in stopped[:MAX_NAMED]]
-    return _hang("attributed", stopped, "; ".join(words))
+    clauses = [f"{state_text(rank)}: {missing_operation(graph, rank)}" for rank in stopped[:MAX_NAMED]]
+    return _hang("attributed", stopped, "; ".join(clauses))
 
 
 # -- (b) desync -------------------------------------------------------------------------------------------------------
@@ -240,26 +270,31 @@ def _stopped(graph: WaitGraph, *, direct: bool) -> Localized | None:
 def _desync(graph: WaitGraph) -> Localized | None:
     for group in graph.groups:
         for number, marks in _by_number(group):
-            if len({_kind(m) for m in marks.values()}) > 1:
+            if len({_kind(mark) for mark in marks.values()}) > 1:
                 return _desync_of(graph, group, number, marks, steps=False)
     return None
 
 
 def _uneven_steps(graph: WaitGraph) -> Localized | None:
     """Name ranks whose steps differ although they agreed at the previous number. Without an alarm that is no fault."""
-    for group in graph.groups if graph.alarm else ():
-        before: dict[int, OpMark] = {}
+    if not graph.alarm:
+        return None
+
+    for group in graph.groups:
+        previous_marks: dict[int, OpMark] = {}
         for number, marks in _by_number(group):
-            peers: dict[int, dict[int, OpMark]] = {}
+            by_previous_step: dict[int, dict[int, OpMark]] = {}
             for rank, mark in marks.items():
-                if rank in before and before[rank].number == number - 1 and group.ranks[rank].observation.step > 0:
-                    peers.setdefault(before[rank].step, {})[rank] = mark
-            for members in peers.values():
-                if len({m.step for m in members.values()}) > 1:
-                    moving = [r for r in graph.ranks.values() if r.makes_progress]
-                    desync = _desync_of(graph, group, number, members, steps=True)
-                    return replace(desync, verdict="inconclusive", excused=_excused(graph, moving))
-            before = marks
+                previous = previous_marks.get(rank)
+                if previous is not None and previous.number == number - 1 and group.ranks[rank].observation.step > 0:
+                    by_previous_step.setdefault(previous.step, {})[rank] = mark
+
+            for peer_marks in by_previous_step.values():
+                if len({mark.step for mark in peer_marks.values()}) > 1:
+                    progressing = [rank for rank in graph.ranks.values() if rank.makes_progress]
+                    desync = _desync_of(graph, group, number, peer_marks, steps=True)
+                    return replace(desync, verdict="inconclusive", excused=_excused(graph, progressing))
+            previous_marks = marks
     return None
 
 
@@ -275,53 +310,70 @@ def _by_number(group: GroupProgress) -> list[tuple[int, dict[int, OpMark]]]:
 
 def _kind(mark: OpMark) -> tuple[str, str]:
     op = plain_name(mark.op)
-    return op, "" if op in _FREE_SHAPES else mark.shape
+    if op in _FREE_SHAPES:
+        return op, ""
+    return op, mark.shape
 
 
 def _desync_of(
     graph: WaitGraph, group: GroupProgress, number: int, marks: Mapping[int, OpMark], *, steps: bool
 ) -> Localized:
-    signatures: dict[int, object] = {rank: m.step if steps else _kind(m) for rank, m in marks.items()}
+    signatures: dict[int, object] = {rank: mark.step if steps else _kind(mark) for rank, mark in marks.items()}
     majority, count = Counter(signatures.values()).most_common(1)[0]
     has_majority = count * 2 > group.size
-    deviating = sorted(rank for rank, s in signatures.items() if s != majority or not has_majority)
-    usual = next(m for rank, m in sorted(marks.items()) if signatures[rank] == majority)
-    where = f"operation number {number} of {group.title} differs:"
-    sides = []
-    for signature in sorted({repr(signatures[r]) for r in deviating}):
-        ranks = [r for r in deviating if repr(signatures[r]) == signature]
-        sides.append(f"{rank_names(graph, ranks)} entered {operation_text(marks[ranks[0]])}")
+    deviating = sorted(rank for rank, signature in signatures.items() if signature != majority or not has_majority)
+
+    clauses = []
+    for signature in sorted({repr(signatures[rank]) for rank in deviating}):
+        ranks = [rank for rank in deviating if repr(signatures[rank]) == signature]
+        clauses.append(f"{rank_names(graph, ranks)} entered {operation_text(marks[ranks[0]])}")
+
+    verdict: _Verdict
     if has_majority:
-        agreeing = [r for r in sorted(signatures) if signatures[r] == majority]
-        sides.append(f"ranks {rank_ranges(agreeing)} entered {operation_text(usual)}")
-        note = next((s for s in (_shift(group, r, agreeing[0], number) for r in deviating) if s), "")
+        verdict = "attributed"
+        agreeing = [rank for rank in sorted(signatures) if signatures[rank] == majority]
+        reference_rank = agreeing[0]
+        clauses.append(f"ranks {rank_ranges(agreeing)} entered {operation_text(marks[reference_rank])}")
+        hints = (_shift(group, rank, reference_rank, number) for rank in deviating)
+        hint = next(filter(None, hints), "")
     else:
-        note = "; there is no majority"
-    detail = f"{where} {', '.join(sides)}{note}{silent_nodes_text(graph)}"
-    found = _hang("attributed" if has_majority else "inconclusive", [graph.ranks[r] for r in deviating], detail)
-    return replace(found, failure_class="collective_desync")
+        verdict = "inconclusive"
+        hint = "; there is no majority"
+
+    detail = f"operation number {number} of {group.title} differs: {', '.join(clauses)}{hint}{silent_nodes_text(graph)}"
+    diagnosis = _hang(verdict, [graph.ranks[rank] for rank in deviating], detail)
+    return replace(diagnosis, failure_class="collective_desync")
 
 
 def _shift(group: GroupProgress, odd: int, usual: int, number: int) -> str:
     """Describe whether the odd rank skipped an operation or made an extra one; empty if neither fits. If the others
     wait in this operation, nothing follows it yet. Then the operation that followed it last time is used."""
-    mine = {m.number: _kind(m) for m in group.observations[odd].recent if m.number >= number}
-    theirs = {m.number: m for m in group.observations[usual].recent if m.number > 0}
-    kinds = {n: _kind(m) for n, m in theirs.items()}
-    if number not in theirs or number not in mine:
+    actual = {mark.number: _kind(mark) for mark in group.observations[odd].recent if mark.number >= number}
+    reference_marks = {mark.number: mark for mark in group.observations[usual].recent if mark.number > 0}
+    expected = {seq: _kind(mark) for seq, mark in reference_marks.items()}
+    if number not in expected or number not in actual:
         return ""
-    skipped = f"; it seems that rank {odd} skipped {operation_text(theirs[number])}"
-    later = [(kind, kinds[n + 1]) for n, kind in mine.items() if n + 1 in kinds]
-    if later and all(a == b for a, b in later):
-        return skipped
-    if not later:
-        before = [n for n in sorted(kinds) if n + 1 < number and kinds[n] == kinds[number] and n + 1 in kinds]
-        if before and kinds[before[-1] + 1] == mine[number]:
-            return skipped
+
+    operation = operation_text(reference_marks[number])
+    skipped_hint = f"; it seems that rank {odd} skipped {operation}"
+    matches_next = [kind == expected[seq + 1] for seq, kind in actual.items() if seq + 1 in expected]
+    if not matches_next:
+        earlier_calls = [
+            seq
+            for seq, kind in expected.items()
+            if seq + 1 < number and kind == expected[number] and seq + 1 in expected
+        ]
+        if earlier_calls and expected[max(earlier_calls) + 1] == actual[number]:
+            return skipped_hint
         return ""
-    earlier = [(kind, kinds[n - 1]) for n, kind in mine.items() if n > number and n - 1 in kinds]
-    if earlier and all(a == b for a, b in earlier):
-        return f"; it seems that rank {odd} made one extra operation before {operation_text(theirs[number])}"
+    if all(matches_next):
+        return skipped_hint
+
+    matches_previous = [
+        kind == expected[seq - 1] for seq, kind in actual.items() if seq > number and seq - 1 in expected
+    ]
+    if matches_previous and all(matches_previous):
+        return f"; it seems that rank {odd} made one extra operation before {operation}"
     return ""
 
 
@@ -330,32 +382,40 @@ def _shift(group: GroupProgress, odd: int, usual: int, number: int) -> str:
 
 def _blocking_ranks(graph: WaitGraph) -> Localized | None:
     def waits_elsewhere(rank: Rank) -> bool:
-        n = rank.number
-        return rank.is_waiting_inside and any(g.is_waiting(n) and not g.is_behind(n) for g in graph.groups_of[n])
+        if not rank.is_waiting_inside:
+            return False
+        groups = graph.groups_of[rank.number]
+        return any(group.is_waiting(rank.number) and not group.is_behind(rank.number) for group in groups)
 
-    roots = [r for r in graph.behind if not graph.waits_for[r.number] and not waits_elsewhere(r)]
-    roots = [r for r in roots if not r.is_waiting_inside] or roots
+    roots = [rank for rank in graph.behind if not graph.waits_for[rank.number] and not waits_elsewhere(rank)]
+    roots = [rank for rank in roots if not rank.is_waiting_inside] or roots
     if not roots:
         return None
-    named = [r for r in roots if r.is_quiet] or roots
-    words = [f"{activity_text(r)}: {missing_operation(graph, r)}" for r in named[:MAX_NAMED]]
-    if named[0].is_waiting_inside:
-        words.append("it is not known which operation it waits for")
-    unsure = named[0].is_waiting_inside or all(r.makes_progress and r.auto for r in named)
-    # If no rank waits and others have just made progress, the roots may have been observed earlier.
-    moved = (r not in roots and 2 * r.observation.quiet_ms < r.timeout_ms for r in graph.ranks.values())
-    excused = _excused(graph, roots) or (not any(graph.waits_for.values()) and any(moved))
-    detail = "; ".join(words) + silent_nodes_text(graph)
-    return _hang("inconclusive" if unsure else "attributed", named, detail, excused=excused)
+
+    suspects = [rank for rank in roots if rank.is_quiet] or roots
+    clauses = [f"{activity_text(rank)}: {missing_operation(graph, rank)}" for rank in suspects[:MAX_NAMED]]
+    verdict: _Verdict = "attributed"
+    if suspects[0].is_waiting_inside:
+        clauses.append("it is not known which operation it waits for")
+        verdict = "inconclusive"
+    elif all(rank.makes_progress and rank.auto for rank in suspects):
+        verdict = "inconclusive"
+
+    excused = _excused(graph, roots)
+    if not excused and not any(graph.waits_for.values()):
+        # If no rank waits and others have just made progress, the roots may have been observed earlier.
+        excused = any(rank not in roots and _progressed_recently(rank) for rank in graph.ranks.values())
+
+    return _hang(verdict, suspects, "; ".join(clauses) + silent_nodes_text(graph), excused=excused)
 
 
 def _excused(graph: WaitGraph, roots: Sequence[Rank]) -> bool:
     """Return whether all roots are within their own timeout and the other ranks may still wait for them."""
-    if not roots or any(r.is_quiet for r in roots):
+    if not roots or any(rank.is_quiet for rank in roots):
         return False
-    longest_ms = max(r.timeout_ms for r in roots)
-    waiting = [r for r in graph.ranks.values() if r not in roots and not r.auto]
-    return all(r.observation.quiet_ms < max(MAX_EXCUSES * r.timeout_ms, longest_ms) for r in waiting)
+    longest_ms = max(rank.timeout_ms for rank in roots)
+    waiting = [rank for rank in graph.ranks.values() if rank not in roots and not rank.auto]
+    return all(rank.observation.quiet_ms < max(MAX_EXCUSES * rank.timeout_ms, longest_ms) for rank in waiting)
 
 
 def _waiting_roots(graph: WaitGraph) -> Localized | None:
@@ -363,66 +423,78 @@ def _waiting_roots(graph: WaitGraph) -> Localized | None:
     behind = graph.behind
     if not behind:
         return None
+
     cycle = _cycle(graph.waits_for)
     if cycle:
-        each = ", which waits for ".join(graph.ranks[n].named for n in (*cycle, cycle[0]))
-        words = f"ranks wait for each other in collectives of different groups: {each}"
-        return _hang("inconclusive", [graph.ranks[n] for n in cycle], words + silent_nodes_text(graph))
-    groups = [g for g in graph.groups if any(g.is_waiting(r.number) and not g.is_behind(r.number) for r in behind)]
-    where = " and ".join(g.title for g in groups)
+        chain = ", which waits for ".join(graph.ranks[member].named for member in (*cycle, cycle[0]))
+        summary = f"ranks wait for each other in collectives of different groups: {chain}"
+        return _hang("inconclusive", [graph.ranks[member] for member in cycle], summary + silent_nodes_text(graph))
+
+    groups = [
+        group
+        for group in graph.groups
+        if any(group.is_waiting(rank.number) and not group.is_behind(rank.number) for rank in behind)
+    ]
+    group_names = " and ".join(group.title for group in groups)
     if len(behind) == 1:
         verbs = "blocks the others, but waits itself"
     else:
         verbs = "block the others, but wait themselves"
-    words = f"{rank_names(graph, [r.number for r in behind])} {verbs} in {where}"
-    outside = [graph.ranks[n] for n in sorted({n for g in groups for n in g.entered if not g.is_waiting(n)})]
+    summary = f"{rank_names(graph, [rank.number for rank in behind])} {verbs} in {group_names}"
+
+    not_waiting = {member for group in groups for member in group.entered if not group.is_waiting(member)}
+    outside = [graph.ranks[member] for member in sorted(not_waiting)]
     if outside:
-        words += "".join(f"; {activity_text(r)}" for r in outside[:MAX_NAMED])
-        return _hang("inconclusive", outside, f"{words}{silent_nodes_text(graph)}", excused=_excused(graph, outside))
-    detail = f"{words}, where all have entered the same operation and none has completed it: {_NO_SUSPECT}"
-    return _silent_nodes(graph, words) or _hang("inconclusive", [], detail, is_network=True)
+        summary += "".join(f"; {activity_text(rank)}" for rank in outside[:MAX_NAMED])
+        return _hang("inconclusive", outside, f"{summary}{silent_nodes_text(graph)}", excused=_excused(graph, outside))
+    detail = f"{summary}, where all have entered the same operation and none has completed it: {_NO_SUSPECT}"
+    return _silent_nodes(graph, summary) or _hang("inconclusive", [], detail, is_network=True)
 
 
 def _cycle(waits: Mapping[int, set[int]]) -> tuple[int, ...]:
     """Return one cycle of ranks that wait for each other, starting at its lowest rank; empty if there is none."""
     for start in sorted(waits):
         path = [start]
-        seen = {start}
+        visited = {start}
         stack = [iter(sorted(waits[start]))]
         while stack:
-            following = next(stack[-1], None)
-            if following is None:
+            successor = next(stack[-1], None)
+            if successor is None:
                 stack.pop()
                 path.pop()
-            elif following == start:
+            elif successor == start:
                 return tuple(path)
-            elif following not in seen and following in waits:
-                seen.add(following)
-                path.append(following)
-                stack.append(iter(sorted(waits[following])))
+            elif successor not in visited and successor in waits:
+                visited.add(successor)
+                path.append(successor)
+                stack.append(iter(sorted(waits[successor])))
     return ()
 
 
 def _on_devices(graph: WaitGraph) -> Localized:
     devices = DeviceGraph(graph)
     if roots := devices.roots():
-        named = [r for r in roots if r.is_quiet] or roots
-        words = "; ".join(devices.root_text(r) for r in named[:MAX_NAMED]) + silent_nodes_text(graph)
-        verdict: _Verdict = "attributed" if devices.is_certain(named) else "inconclusive"
-        return _hang(verdict, named, words, excused=_excused(graph, roots))
-    if found := _stopped(graph, direct=False) or _uneven_steps(graph) or _silent_nodes(graph):
-        return found
-    quiet = [r for r in graph.ranks.values() if r.is_quiet]
-    free = {r.number for r in devices.free if devices.states[r.number] == "idle"}
-    if quiet and all(r.number in free for r in quiet):  # none of them waits for its device
+        suspects = [rank for rank in roots if rank.is_quiet] or roots
+        detail = "; ".join(devices.root_text(rank) for rank in suspects[:MAX_NAMED]) + silent_nodes_text(graph)
+        verdict: _Verdict = "attributed" if devices.is_certain(suspects) else "inconclusive"
+        return _hang(verdict, suspects, detail, excused=_excused(graph, roots))
+
+    diagnosis = _stopped(graph, direct=False) or _uneven_steps(graph) or _silent_nodes(graph)
+    if diagnosis is not None:
+        return diagnosis
+
+    timed_out = [rank for rank in graph.ranks.values() if rank.is_quiet]
+    idle = {rank.number for rank in devices.free if devices.states[rank.number] == "idle"}
+    if timed_out and all(rank.number in idle for rank in timed_out):  # none of them waits for its device
         return _quiet_ranks(graph)
-    moving = [r for r in devices.ranks.values() if r.makes_progress and 2 * r.observation.quiet_ms < r.timeout_ms]
+
+    progressing = [rank for rank in devices.ranks.values() if rank.makes_progress and _progressed_recently(rank)]
     if set(devices.states.values()) == {"waits"}:
         cause = _NO_SUSPECT
     else:
         cause = "no rank is known to block the others"
-    words = f"{devices.states_text()}: {cause}; {quiet_text(graph)}"
-    return _hang("inconclusive", [], words, excused=_excused(graph, moving), is_network=cause == _NO_SUSPECT)
+    detail = f"{devices.states_text()}: {cause}; {quiet_text(graph)}"
+    return _hang("inconclusive", [], detail, excused=_excused(graph, progressing), is_network=cause == _NO_SUSPECT)
 
 
 # -- the rest ---------------------------------------------------------------------------------------------------------
@@ -432,18 +504,20 @@ def _only_rank(graph: WaitGraph) -> Localized | None:
     if len(graph.ranks) != 1 or graph.unheard or graph.silent_nodes:
         return None
     rank = next(iter(graph.ranks.values()))
-    runs = rank.observation.state not in STATES or rank.observation.state == "D"
-    return _hang("attributed", [rank], activity_text(rank) if runs else state_text(rank))
+    state = rank.observation.state
+    if state in STATES and state != "D":
+        return _hang("attributed", [rank], state_text(rank))
+    return _hang("attributed", [rank], activity_text(rank))
 
 
 def _holding_up_replicas(graph: WaitGraph) -> Localized | None:
-    stuck = [r for r in graph.ranks.values() if not r.is_waiting_inside and r.observation.state != "Z"]
-    if not graph.is_replica or graph.silent_nodes or not any(r.is_quiet for r in stuck):
+    stuck = [rank for rank in graph.ranks.values() if not rank.is_waiting_inside and rank.observation.state != "Z"]
+    if not graph.is_replica or graph.silent_nodes or not any(rank.is_quiet for rank in stuck):
         return None
     # Ranks that stop at the same place reach their timeouts a moment apart.
-    if any(r.observation.blind or 2 * r.observation.quiet_ms < r.timeout_ms for r in stuck):
+    if any(rank.observation.blind or _progressed_recently(rank) for rank in stuck):
         return None
-    stuck = [r for r in stuck if not _waits(graph, r)]  # a backward may wait in a group within the replica
+    stuck = [rank for rank in stuck if not _waits(graph, rank)]  # a backward may wait in a group within the replica
     if not stuck:
         return None
     return _hang("attributed", stuck, "; ".join(map(activity_text, stuck[:MAX_NAMED])))
@@ -459,49 +533,65 @@ def _silent_nodes(graph: WaitGraph, words: str = "") -> Localized | None:
 
 def _none_returns(graph: WaitGraph) -> Localized | None:
     for group in graph.groups:
-        inside = [n for n in group.entered if group.is_waiting(n)]
-        if inside and len(inside) == len(group.entered):
+        waiting = [member for member in group.entered if group.is_waiting(member)]
+        if waiting and len(waiting) == len(group.entered):
             mark = group.mark(group.highest)
-            what = operation_text(mark) if mark is not None else "an operation"
-            words = f"ranks {rank_ranges(group.entered)} have all entered {what}, number {group.highest}"
-            words += f" of {group.title}, and none has completed it: {_NO_SUSPECT}; {quiet_text(graph)}"
-            return _hang("inconclusive", [], words, is_network=True)
+            operation = operation_text(mark) if mark is not None else "an operation"
+            detail = f"ranks {rank_ranges(group.entered)} have all entered {operation}, number {group.highest}"
+            detail += f" of {group.title}, and none has completed it: {_NO_SUSPECT}; {quiet_text(graph)}"
+            return _hang("inconclusive", [], detail, is_network=True)
     return None
 
 
 def _quiet_ranks(graph: WaitGraph) -> Localized:
     ranks = list(graph.ranks.values())
-    quiet = [r for r in ranks if r.is_quiet]
-    moving = [r for r in ranks if r.makes_progress]
-    sure = [r for r in quiet if r.phase not in _MAY_WAIT or (not r.is_waiting_inside and graph.is_awaited(r.number))]
-    if sure and len(quiet) * 2 < len(ranks):
-        words = [f"{activity_text(r)}, while other ranks make progress" for r in sure[:MAX_NAMED]]
-        return _hang("attributed", sure, "; ".join(words))
-    if quiet and moving and not sure:
-        words = [activity_text(r) for r in quiet[:MAX_NAMED]]
-        text = f"{'; '.join(words)}; possibly waiting for {rank_names(graph, [r.number for r in moving])}"
-        return _hang("inconclusive", moving, f"{text}{silent_nodes_text(graph)}", excused=_excused(graph, moving))
-    inside = {r.number for r in ranks if r.phase == "collective"}
-    outside = [r for r in quiet if r.number not in inside]
-    if inside and outside:
-        words = [activity_text(r) for r in outside[:MAX_NAMED]]
-        return _hang("inconclusive", outside, f"{who_waits(inside)} in a collective; {'; '.join(words)}")
-    phases = sorted({r.phase for r in quiet})
+    timed_out = [rank for rank in ranks if rank.is_quiet]
+    progressing = [rank for rank in ranks if rank.makes_progress]
+    suspects = [
+        rank
+        for rank in timed_out
+        if rank.phase not in _MAY_WAIT or (not rank.is_waiting_inside and graph.is_awaited(rank.number))
+    ]
+    if suspects and len(timed_out) * 2 < len(ranks):
+        clauses = [f"{activity_text(rank)}, while other ranks make progress" for rank in suspects[:MAX_NAMED]]
+        return _hang("attributed", suspects, "; ".join(clauses))
+    if timed_out and progressing and not suspects:
+        clauses = [activity_text(rank) for rank in timed_out[:MAX_NAMED]]
+        text = f"{'; '.join(clauses)}; possibly waiting for {rank_names(graph, [rank.number for rank in progressing])}"
+        return _hang(
+            "inconclusive", progressing, f"{text}{silent_nodes_text(graph)}", excused=_excused(graph, progressing)
+        )
+
+    in_collective = {rank.number for rank in ranks if rank.phase == "collective"}
+    outside = [rank for rank in timed_out if rank.number not in in_collective]
+    if in_collective and outside:
+        clauses = [activity_text(rank) for rank in outside[:MAX_NAMED]]
+        return _hang("inconclusive", outside, f"{who_waits(in_collective)} in a collective; {'; '.join(clauses)}")
+
+    phases = sorted({rank.phase for rank in timed_out})
     if len(phases) == 1:
-        where = next((f", at {program_line(r.observation.stack)}" for r in quiet if r.observation.stack), "")
-        all_of = f"ranks {rank_ranges(r.number for r in quiet)} all {DOING[phases[0]][1]}{where}"
+        location = next(
+            (f", at {program_line(rank.observation.stack)}" for rank in timed_out if rank.observation.stack), ""
+        )
+        summary = f"ranks {rank_ranges(rank.number for rank in timed_out)} all {DOING[phases[0]].plural}{location}"
         if graph.default is not None and graph.default.highest:
-            all_of += f", after the same {counted(graph.default.highest, 'operation')} of {graph.default.title}"
-        return _hang("inconclusive", [], f"{all_of}; {quiet_text(graph)}", is_network=len(inside) == len(ranks))
-    words = [activity_text(r) for r in quiet[:MAX_NAMED]]
-    return _hang("inconclusive", [], "; ".join([quiet_text(graph), *words]))
+            summary += f", after the same {counted(graph.default.highest, 'operation')} of {graph.default.title}"
+        return _hang("inconclusive", [], f"{summary}; {quiet_text(graph)}", is_network=len(in_collective) == len(ranks))
+    clauses = [activity_text(rank) for rank in timed_out[:MAX_NAMED]]
+    return _hang("inconclusive", [], "; ".join([quiet_text(graph), *clauses]))
 
 
 def _hang(
     verdict: _Verdict, ranks: Iterable[Rank | Suspect], detail: str, *, excused: bool = False, is_network: bool = False
 ) -> Localized:
-    named = {r if isinstance(r, Suspect) else Suspect(node_id=r.node_id, rank=r.number) for r in ranks}
-    suspects = tuple(sorted(named, key=lambda s: (s.rank, s.node_id)))
+    unique_suspects = set()
+    for rank in ranks:
+        if isinstance(rank, Suspect):
+            unique_suspects.add(rank)
+        else:
+            unique_suspects.add(Suspect(node_id=rank.node_id, rank=rank.number))
+
+    suspects = tuple(sorted(unique_suspects, key=lambda suspect: (suspect.rank, suspect.node_id)))
     return Localized(
         verdict=verdict, suspects=suspects, detail=_bounded(detail), excused=excused, is_network=is_network
     )

@@ -124,7 +124,7 @@ class DevicePace:
     def __post_init__(self) -> None:
         for times in (self.stream_us, self.host_us, self.held_us):
             if len(times) != len(WORK_PHASES):
-                raise ValueError(f"times of {len(times)} phases, expected {len(WORK_PHASES)}")
+                raise ValueError(f"invalid GPU timing report: found {len(times)} phases, expected {len(WORK_PHASES)}")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

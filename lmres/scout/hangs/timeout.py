@@ -126,14 +126,17 @@ def resume_timeout_ms(
         None if there were no earlier workers, or if this one waits for something that may be slower this time: input,
         files, or during the setup other ranks, which may be on a node that starts for the first time.
     """
-    if not history.has_stepped or phase in ("loader", "checkpoint_io", "end") or (phase != "start" and not in_loop):
+    if not history.has_stepped or phase in ("loader", "checkpoint_io", "end"):
         return None
-    least_ms = _scaled_ms(history.longest_ms)
+    if phase != "start" and not in_loop:
+        return None
+
+    min_timeout_ms = _scaled_ms(history.longest_ms)
     if setting_s != "auto":
-        least_ms = max(round(START_FACTOR * setting_s * 1000), RESUME_LEAST_MS)
+        min_timeout_ms = max(round(START_FACTOR * setting_s * 1000), RESUME_LEAST_MS)
     if not in_loop:  # the program may do more than at its first start, such as look for its checkpoint
-        return START_FACTOR * max(least_ms, history.set_up_ms)
-    return max(least_ms, START_FACTOR * max(history.first_step_ms, history.longest_ms))
+        return START_FACTOR * max(min_timeout_ms, history.set_up_ms)
+    return max(min_timeout_ms, START_FACTOR * max(history.first_step_ms, history.longest_ms))
 
 
 def _scaled_ms(pause_ms: int) -> int:
@@ -154,18 +157,20 @@ class Quiet:
     def saw(self, count: int, event_ms: int, now_ms: int) -> int:
         """Return the length of the pause that has just ended, or 0. ``count`` changes with every recorded event.
         ``event_ms``: when the newest event was recorded."""
-        if self._count is not None:
-            passed_ms = min(max(0, now_ms - self._at_ms), self.MAX_TURN_MS)
+        if self._count is None:
+            elapsed_ms = 0
+            pause_ms = 0
         else:
-            passed_ms = 0
-        first = self._count is None
-        moved = count != self._count
+            elapsed_ms = min(max(0, now_ms - self._at_ms), self.MAX_TURN_MS)
+            pause_ms = self.quiet_ms
+
+        has_progressed = count != self._count
         self._count = count
         self._at_ms = now_ms
-        if not moved:
-            self.quiet_ms += passed_ms
+        if not has_progressed:
+            self.quiet_ms += elapsed_ms
             return 0
-        ended_ms = 0 if first else self.quiet_ms
+
         # An event recorded long ago, while the page was not read, does not prove a long pause.
-        self.quiet_ms = min(max(0, now_ms - event_ms), passed_ms)
-        return ended_ms
+        self.quiet_ms = min(max(0, now_ms - event_ms), elapsed_ms)
+        return pause_ms

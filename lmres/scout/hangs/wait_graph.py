@@ -4,22 +4,30 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import groupby
+from typing import NamedTuple
 
 from lmres.scout.hangs.report import PHASES, GroupObservation, HangReport, OpMark, WorkerObservation
 from lmres.system.stacks import LIBRARIES, OURS, program_frame
 
 MAX_NAMED = 8
 _DEFAULT_GROUP = frozenset({"", "0", "default_pg", "default"})
+
+
+class _PhaseText(NamedTuple):
+    singular: str
+    plural: str
+
+
 DOING = {
-    "start": ("has not completed its first step", "have not completed their first step"),
-    "user": ("is in the program's own code", "are in the program's own code"),
-    "forward": ("is in the forward pass", "are in the forward pass"),
-    "backward": ("is in the backward pass", "are in the backward pass"),
-    "optimizer": ("is in the optimizer's step", "are in the optimizer's step"),
-    "collective": ("waits in a collective", "wait in a collective"),
-    "loader": ("waits for its data loader", "wait for their data loader"),
-    "checkpoint_io": ("reads or writes a checkpoint", "read or write a checkpoint"),
-    "end": ("is exiting the interpreter", "are exiting the interpreter"),
+    "start": _PhaseText("has not completed its first step", "have not completed their first step"),
+    "user": _PhaseText("is in the program's own code", "are in the program's own code"),
+    "forward": _PhaseText("is in the forward pass", "are in the forward pass"),
+    "backward": _PhaseText("is in the backward pass", "are in the backward pass"),
+    "optimizer": _PhaseText("is in the optimizer's step", "are in the optimizer's step"),
+    "collective": _PhaseText("waits in a collective", "wait in a collective"),
+    "loader": _PhaseText("waits for its data loader", "wait for their data loader"),
+    "checkpoint_io": _PhaseText("reads or writes a checkpoint", "read or write a checkpoint"),
+    "end": _PhaseText("is exiting the interpreter", "are exiting the interpreter"),
 }
 """Each phase in words, for one rank and for several."""
 STATES = {
@@ -81,49 +89,62 @@ class WaitGraph:
     ) -> None:
         self.is_replica = is_replica
         reports = list(hang_reports)
-        ranks = [
-            Rank(node_id=s.node_id, observation=w, timeout_ms=w.timeout_ms or s.timeout_ms, auto=s.auto)
-            for s in reports
-            for w in s.workers
-        ]
-        self.alarm = any(s.alarm for s in reports)
-        self.ranks = {r.number: r for r in sorted(ranks, key=lambda r: (r.number, r.node_id))}
-        self.unheard = {rank: node_id for node_id, ranks in unheard.items() for rank in ranks if rank not in self.ranks}
+        self.alarm = any(report.alarm for report in reports)
+
+        ranks = []
+        for report in reports:
+            for worker in report.workers:
+                timeout_ms = worker.timeout_ms or report.timeout_ms
+                ranks.append(Rank(node_id=report.node_id, observation=worker, timeout_ms=timeout_ms, auto=report.auto))
+        ranks.sort(key=lambda rank: (rank.number, rank.node_id))
+        self.ranks = {rank.number: rank for rank in ranks}
+
+        self.unheard: dict[int, str] = {}
+        for node_id, node_ranks in unheard.items():
+            self.unheard |= {number: node_id for number in node_ranks if number not in self.ranks}
         self.silent_nodes = tuple(sorted(unheard))
+
         observations: dict[str, dict[int, GroupObservation]] = {}
         for number, rank in self.ranks.items():
-            for group in () if rank.observation.blind else rank.observation.groups:
-                observations.setdefault(group.name, {})[number] = group
+            if rank.observation.blind:
+                continue
+            for observation in rank.observation.groups:
+                observations.setdefault(observation.name, {})[number] = observation
         self.groups = tuple(
             GroupProgress(name, observations[name], self.ranks, unheard=len(self.unheard))
             for name in sorted(observations)
         )
         # A run of thousands of ranks has as many groups, of which each rank uses a few.
         self.groups_of: dict[int, list[GroupProgress]] = {number: [] for number in self.ranks}
-        for used in self.groups:
-            for number in used.entered:
-                self.groups_of[number].append(used)
-        self.default = next((g for g in self.groups if g.name in _DEFAULT_GROUP), None)
+        for group in self.groups:
+            for number in group.entered:
+                self.groups_of[number].append(group)
+        self.default = next((group for group in self.groups if group.name in _DEFAULT_GROUP), None)
 
     def is_behind(self, rank: int) -> bool:
-        return any(g.is_behind(rank) for g in self.groups_of[rank])
+        return any(group.is_behind(rank) for group in self.groups_of[rank])
 
     def is_awaited(self, rank: int) -> bool:
         """Return whether another member of one of its groups waits, possibly for this rank."""
-        members = {n for g in self.groups_of[rank] for n in g.entered}
-        return any(self.ranks[n].is_waiting_inside for n in members - {rank})
+        members = {member for group in self.groups_of[rank] for member in group.entered}
+        return any(self.ranks[member].is_waiting_inside for member in members - {rank})
 
     @cached_property
     def waits_for(self) -> dict[int, set[int]]:
         """The ranks that each rank waits for, in any group."""
-        return {n: {b for g in self.groups_of[n] if g.is_waiting(n) for b in g.ranks_behind(n)} for n in self.ranks}
+        blockers: dict[int, set[int]] = {rank: set() for rank in self.ranks}
+        for rank, groups in self.groups_of.items():
+            for group in groups:
+                if group.is_waiting(rank):
+                    blockers[rank].update(group.ranks_behind(rank))
+        return blockers
 
     @cached_property
     def behind(self) -> list[Rank]:
         """The ranks that are waited for; if there are none, all ranks that entered fewer operations."""
-        behind = [r for n, r in self.ranks.items() if self.is_behind(n)]
-        blocking = {b for others in self.waits_for.values() for b in others}
-        return [r for r in behind if r.number in blocking] or behind
+        behind = [rank for number, rank in self.ranks.items() if self.is_behind(number)]
+        blocking = {blocker for blockers in self.waits_for.values() for blocker in blockers}
+        return [rank for rank in behind if rank.number in blocking] or behind
 
 
 class GroupProgress:
@@ -137,10 +158,17 @@ class GroupProgress:
         self.name = name
         self.observations = observations
         self.ranks = ranks
+
         members = {rank for group in observations.values() for rank in group.ranks}
-        self.size = max(len(members), len(self.observations) + (0 if members else unheard))
-        known = [n for n in sorted(members | set(self.observations)) if n in ranks and not ranks[n].observation.blind]
-        self.entered = {n: self.observations[n].entered if n in self.observations else 0 for n in known}
+        if members:
+            self.size = max(len(members), len(observations))
+        else:
+            self.size = len(observations) + unheard
+
+        self.entered: dict[int, int] = {}
+        for member in sorted(members | set(observations)):
+            if member in ranks and not ranks[member].observation.blind:
+                self.entered[member] = observations[member].entered if member in observations else 0
         self.highest = max(self.entered.values(), default=0)
         self._behind: dict[int, list[int]] = {}
 
@@ -155,10 +183,10 @@ class GroupProgress:
 
     def ranks_behind(self, rank: int) -> list[int]:
         """Return the members that have entered fewer operations than this rank."""
-        mine = self.entered.get(rank, 0)
-        if mine not in self._behind:  # most members have entered equally many
-            self._behind[mine] = [n for n, entered in self.entered.items() if entered < mine]
-        return self._behind[mine]
+        num_entered = self.entered.get(rank, 0)
+        if num_entered not in self._behind:  # most members have entered equally many
+            self._behind[num_entered] = [member for member, entered in self.entered.items() if entered < num_entered]
+        return self._behind[num_entered]
 
     def is_waiting(self, rank: int) -> bool:
         """Return whether the rank is inside a collective of this group. Backward counts: it reduces gradients."""
@@ -169,15 +197,20 @@ class GroupProgress:
 
     def mark(self, number: int) -> OpMark | None:
         """Return operation ``number`` as the lowest rank that entered it recorded it."""
-        marks = (mark for n in sorted(self.observations) for mark in self.observations[n].recent)
+        marks = (mark for member in sorted(self.observations) for mark in self.observations[member].recent)
         return next((mark for mark in marks if mark.number == number), None)
 
     def awaited_text(self, number: int, progress: Mapping[int, int]) -> str:
         """Describe an operation, and the members that wait in it. ``progress``: how far each member has come."""
         mark = self.mark(number)
-        name = plain_name(mark.op) if mark is not None else "operation"
-        shape = f" ({mark.shape})" if mark is not None and mark.shape else ""
-        waiting = [n for n, count in progress.items() if count >= number]
+        name = "operation"
+        shape = ""
+        if mark is not None:
+            name = plain_name(mark.op)
+            if mark.shape:
+                shape = f" ({mark.shape})"
+
+        waiting = [member for member, count in progress.items() if count >= number]
         return f"{name} number {number}{shape} of {self.title}, where {who_waits(waiting)}"
 
 
@@ -186,7 +219,8 @@ class GroupProgress:
 
 def missing_operation(graph: WaitGraph, rank: Rank) -> str:
     """Describe the operation that the rank has not entered, and the ranks that wait in it."""
-    group = next((g for g in (graph.default, *graph.groups) if g is not None and g.is_behind(rank.number)), None)
+    candidates = (group for group in (graph.default, *graph.groups) if group is not None)
+    group = next((group for group in candidates if group.is_behind(rank.number)), None)
     if group is None:
         return f"its last step is {rank.observation.step}"
     operation = group.awaited_text(group.entered[rank.number] + 1, group.entered)
@@ -200,19 +234,20 @@ def activity_text(rank: Rank) -> str:
         return f"{rank.named} cannot be observed ({observation.blind})"
     if observation.state == "Z":
         return f"{rank.named} {STATES['Z']}"
+
+    location = ""
     if observation.stack:
-        where = f", at {program_line(observation.stack)}"
-    else:
-        where = ""
-    busy = ", using the processor" if observation.state == "R" else ""
+        location = f", at {program_line(observation.stack)}"
+    busy = ", using the CPU" if observation.state == "R" else ""
+
     # Only quorum mode counts as a call of lmres. The other adapters wrap calls of the program.
     lines = [line for line in observation.stack if OURS.search(line) or not any(mark in line for mark in LIBRARIES)]
-    is_in_ours = bool(lines) and any(folder in lines[-1] for folder in ("/lmres/quorum/", "/lmres/adapters/replica/"))
-    if is_in_ours and rank.phase == "user":
-        doing = "is in a call of lmres"
+    is_in_lmres = bool(lines) and any(folder in lines[-1] for folder in ("/lmres/quorum/", "/lmres/adapters/replica/"))
+    if is_in_lmres and rank.phase == "user":
+        activity = "is inside a call to lmres"
     else:
-        doing = DOING[rank.phase][0]
-    return f"{rank.named} {doing}{where}{busy}, without progress for {seconds(observation.quiet_ms)}"
+        activity = DOING[rank.phase].singular
+    return f"{rank.named} {activity}{location}{busy}, without progress for {seconds(observation.quiet_ms)}"
 
 
 def state_text(rank: Rank) -> str:
@@ -232,16 +267,19 @@ def silent_nodes_text(graph: WaitGraph) -> str:
 
 
 def quiet_text(graph: WaitGraph) -> str:
-    return f"no progress for {seconds(max((r.observation.quiet_ms for r in graph.ranks.values()), default=0))}"
+    longest_ms = max((rank.observation.quiet_ms for rank in graph.ranks.values()), default=0)
+    return f"no progress for {seconds(longest_ms)}"
 
 
 def rank_names(graph: WaitGraph, ranks: Sequence[int]) -> str:
-    shown = [graph.ranks[r].named for r in ranks[:MAX_NAMED]]
+    names = [graph.ranks[rank].named for rank in ranks[:MAX_NAMED]]
+    if len(names) == 1:
+        return names[0]
+
+    text = f"{', '.join(names[:-1])} and {names[-1]}"
     if len(ranks) > MAX_NAMED:
-        more = f" and {len(ranks) - MAX_NAMED} more"
-    else:
-        more = ""
-    return ", ".join(shown[:-1]) + (" and " if len(shown) > 1 else "") + shown[-1] + more
+        text += f" and {len(ranks) - MAX_NAMED} more"
+    return text
 
 
 def operation_text(mark: OpMark) -> str:
@@ -262,9 +300,13 @@ def who_waits(ranks: Collection[int]) -> str:
 def rank_ranges(ranks: Iterable[int]) -> str:
     """Format ranks as ranges: ``0-3, 5``."""
     parts = []
+    # Consecutive ranks have the same difference between rank and index.
     for _, pairs in groupby(enumerate(sorted(set(ranks))), key=lambda pair: pair[1] - pair[0]):
-        run = [str(rank) for _, rank in pairs]
-        parts += run if len(run) < 3 else [f"{run[0]}-{run[-1]}"]
+        consecutive = [str(rank) for _, rank in pairs]
+        if len(consecutive) < 3:
+            parts += consecutive
+        else:
+            parts.append(f"{consecutive[0]}-{consecutive[-1]}")
     return ", ".join(parts)
 
 

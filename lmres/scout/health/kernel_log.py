@@ -71,7 +71,7 @@ _NEW_ACTION = re.compile(r" to 0x([0-9a-fA-F]+)")
 
 def killed_pids(lines: Iterable[str]) -> list[int]:
     """Return the processes that the kernel killed because memory ran out, numbered in its own pid namespace."""
-    return [int(found[1]) for found in map(_OOM.search, lines) if found]
+    return [int(match[1]) for match in map(_OOM.search, lines) if match]
 
 
 def judge_lines(
@@ -85,19 +85,25 @@ def judge_lines(
         own_gpus: The GPUs of this job. Messages about the GPUs of other jobs are ignored. None: all GPUs count.
     """
     faults: list[str] = []
-    notes: list[str] = []
+    warnings: list[str] = []
     for line in lines:
         if message := read_gpu_message(line):
-            severity, words = message
-            if severity != "harmless" and "gpu" in checks and not _is_of_other_job(line, own_gpus):
-                (faults if severity == "fault" else notes).append(one_line(words))
+            severity, description = message
+            if severity == "harmless" or "gpu" not in checks or _is_of_other_job(line, own_gpus):
+                continue
+            if severity == "fault":
+                faults.append(one_line(description))
+            else:
+                warnings.append(one_line(description))
         elif _UNCORRECTED.search(line) and not _NONE_YET.search(line) and not _OOM.search(line):
-            part = "memory" if _MEMORY.search(line) else "cpu"
-            faults += [one_line(line)] if part in checks else []
+            component = "memory" if _MEMORY.search(line) else "cpu"
+            if component in checks:
+                faults.append(one_line(line))
+
     if faults:
         return Reading(check=CHECK, status="unfit", found=faults[0], fact=True, lasting_ms=EVENT_STANDS_MS)
-    if notes:
-        return Reading(check=CHECK, found=notes[0], warning=notes[0], warning_is_event=True)
+    if warnings:
+        return Reading(check=CHECK, found=warnings[0], warning=warnings[0], warning_is_event=True)
     return Reading(check=CHECK, found=f"nothing of concern in {counted(len(lines), 'new line')}")
 
 
@@ -106,16 +112,25 @@ def _is_of_other_job(line: str, own_gpus: Collection[PciAddress] | None) -> bool
     match = _GPU_ADDRESS.search(line)
     if own_gpus is None or match is None:
         return False
-    return (int(match[1], 16), int(match[2], 16), int(match[3], 16)) not in own_gpus
+    address = tuple(int(part, 16) for part in match.groups())
+    return address not in own_gpus
 
 
 def read_gpu_message(line: str) -> tuple[Severity, str] | None:
     """Return what a kernel message means for the host, and its words. None: it is no error of a GPU or a switch."""
     if match := _XID.search(line):
-        return _severity(int(match[2]), match[3]), f"GPU {match[1]}: Xid {match[2]}{match[3]}"
-    if match := _SXID.search(line):  # without a severity, the line continues an earlier one
-        severity: Severity = "fault" if match[3] == "Fatal" else "warning" if match[3] else "harmless"
-        return severity, f"NVSwitch {match[1]}: SXid {match[2]}"
+        address, xid, details = match.groups()
+        return _severity(int(xid), details), f"GPU {address}: Xid {xid}{details}"
+
+    if match := _SXID.search(line):
+        address, details, level = match.groups()
+        description = f"NVSwitch {address}: SXid {details}"
+        if level == "Fatal":
+            return "fault", description
+        if level:
+            return "warning", description
+        return "harmless", description  # without a severity, the line continues an earlier one
+
     if _OFF_THE_BUS.search(line):
         return "fault", " ".join(line.split())
     return None

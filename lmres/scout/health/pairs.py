@@ -55,39 +55,56 @@ class PairCheck:
 
 def partners_of(ring: Sequence[str], name: str) -> tuple[str, ...]:
     """Return the neighbours in the order in which this host tries them. That takes two rounds, three in an odd ring."""
-    at = ring.index(name)
-    step = -1 if at % 2 else 1
-    return tuple(n for n in dict.fromkeys((ring[(at + step) % len(ring)], ring[(at - step) % len(ring)])) if n != name)
+    index = ring.index(name)
+    direction = -1 if index % 2 else 1
+    first = ring[(index + direction) % len(ring)]
+    second = ring[(index - direction) % len(ring)]
+    return tuple(partner for partner in dict.fromkeys((first, second)) if partner != name)
 
 
 def is_suspect(own: PairCheck) -> bool:
     """Return whether no link of this host has proved good, so that its verdict needs the results of its partners."""
-    return all(each.error or each.seconds > SLOW_FROM_S[each.devices > 0] for each in own.results.values())
+    return all(result.error or result.seconds > SLOW_FROM_S[result.devices > 0] for result in own.results.values())
 
 
 def fault_of(own: PairCheck, partners: Sequence[PairCheck], *, is_alone: bool = False) -> str | None:
     """Return what is wrong with this host, "" if it has passed, None if the check has shown neither."""
-    fault = own.product or ("" if is_alone else _fault_of_links(own, partners))
-    return fault or (None if own.unchecked else fault)
+    if own.product:
+        return own.product
+
+    link_fault = "" if is_alone else _fault_of_links(own, partners)
+    if not link_fault and own.unchecked:
+        return None
+    return link_fault
 
 
 def _fault_of_links(own: PairCheck, partners: Sequence[PairCheck]) -> str | None:
-    names = " and ".join(own.results)
-    if own.has_rdma is False and len(partners) > 1 and all(each.has_rdma for each in partners):
-        return f"none of its RDMA ports is active, unlike on {' and '.join(each.by for each in partners)}"
+    if own.has_rdma is False and len(partners) > 1 and all(partner.has_rdma for partner in partners):
+        return f"none of its RDMA ports is active, unlike on {' and '.join(partner.by for partner in partners)}"
     if not is_suspect(own):
         return ""
-    mine = list(own.results.values())
-    others = [each for partner in partners for name, each in partner.results.items() if name != own.by]
-    good = [each for each in others if not each.error and all(each.devices == result.devices for result in mine)]
-    passed = [each for each in mine if not each.error]
-    best = min(good, key=lambda each: each.seconds, default=None)
-    if best is None or len(mine) < 2:
-        return "" if passed else None
-    if not passed:
-        return f"a collective failed with both {names}, but not between other hosts: {mine[0].error}"
-    quickest = min(passed, key=lambda each: each.seconds)
-    if quickest.seconds > SLOWDOWN * best.seconds:
-        speeds = f"at most {quickest.bytes_per_s / 1e6:.0f} MB/s, and between other hosts {best.bytes_per_s / 1e6:.0f}"
-        return f"its collectives with {names} are slow: {speeds} MB/s"
+
+    local_results = list(own.results.values())
+    reference_results = []
+    for partner in partners:
+        for name, result in partner.results.items():
+            is_comparable = all(result.devices == local.devices for local in local_results)
+            if name != own.by and not result.error and is_comparable:
+                reference_results.append(result)
+
+    successes = [result for result in local_results if not result.error]
+    if not reference_results or len(local_results) < 2:
+        return "" if successes else None
+
+    names = " and ".join(own.results)
+    if not successes:
+        return f"a collective failed with both {names}, but not between other hosts: {local_results[0].error}"
+
+    best_local = min(successes, key=lambda result: result.seconds)
+    best_reference = min(reference_results, key=lambda result: result.seconds)
+    if best_local.seconds > SLOWDOWN * best_reference.seconds:
+        return (
+            f"its collectives with {names} are slow: at most {best_local.bytes_per_s / 1e6:.0f} MB/s, "
+            f"compared with {best_reference.bytes_per_s / 1e6:.0f} MB/s between other hosts"
+        )
     return ""

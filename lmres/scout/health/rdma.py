@@ -48,12 +48,21 @@ def is_selected(choice: str, name: str) -> bool:
 
     It lists the beginnings of names, with ``=`` whole names, and with ``^`` those to leave out.
     """
+    is_exclusion = choice.startswith("^")
     listed = choice.removeprefix("^")
-    (device, _, port) = name.partition(":")
-    entries = [[*entry.split(":"), ""] for entry in listed.removeprefix("=").split(",") if entry]
-    matches = str.__eq__ if listed.startswith("=") else str.startswith
-    is_listed = any(matches(device, entry[0]) and entry[1] in ("", port) for entry in entries)
-    return not entries or is_listed != choice.startswith("^")
+    is_exact = listed.startswith("=")
+    entries = [entry for entry in listed.removeprefix("=").split(",") if entry]
+    if not entries:
+        return True
+
+    device, _, port = name.partition(":")
+    for entry in entries:
+        entry_device, _, suffix = entry.partition(":")
+        entry_port, _, _ = suffix.partition(":")
+        device_matches = device == entry_device or (not is_exact and device.startswith(entry_device))
+        if device_matches and entry_port in ("", port):
+            return not is_exclusion
+    return is_exclusion
 
 
 def is_any_active(ports: Sequence[Port]) -> bool | None:
@@ -70,21 +79,26 @@ def active_text(ports: Sequence[Port]) -> str:
 
 def ports_reading(first: Mapping[str, Port], last: Mapping[str, Port], ports: Sequence[Port]) -> Reading:
     """``first``, ``last``: of the readings of each port in which it was active."""
-    now = {port.name: port for port in ports}
-    fastest = max((port.rate for port in first.values()), default=0.0)
-    used = sorted(name for name, port in first.items() if port.is_chosen or port.rate == fastest)
+    current = {port.name: port for port in ports}
+    max_rate = max((port.rate for port in first.values()), default=0.0)
+    training_ports = sorted(name for name, port in first.items() if port.is_chosen or port.rate == max_rate)
+
     warning = ""
-    for name in used:
-        is_sure = first[name].is_chosen or len(first) == 1
-        if name not in now or not now[name].is_active:
-            state = f"is {now[name].state}" if name in now else "has vanished"
-            return Reading(check=CHECK, status="unfit", found=f"port {name} was active, and {state}", fact=is_sure)
-        if now[name].downed > last[name].downed:
+    for name in training_ports:
+        is_certain = first[name].is_chosen or len(first) == 1
+        if name not in current or not current[name].is_active:
+            state = f"is now {current[name].state}" if name in current else "has vanished"
+            return Reading(check=CHECK, status="unfit", found=f"port {name} was active, but {state}", fact=is_certain)
+        if current[name].downed > last[name].downed:
             warning = f"the link of port {name} went down and came back"
-            if is_sure or now[name].downed > first[name].downed + 1:
+            if is_certain or current[name].downed > first[name].downed + 1:
                 return Reading(check=CHECK, status="unfit", found=warning, fact=True, lasting_ms=EVENT_STANDS_MS)
-    for name in used:
-        if (rise := now[name].errors - last[name].errors) > 0:
-            return Reading(check=CHECK, status="unfit", found=f"port {name} keeps counting errors, {rise} at last")
-    found = f"active ports: {sum(port.is_active for port in ports)} of {len(ports)}"
-    return Reading(check=CHECK, found=found, warning=warning, warning_is_event=True)
+
+    for name in training_ports:
+        new_errors = current[name].errors - last[name].errors
+        if new_errors > 0:
+            summary = f"port {name} keeps reporting errors ({new_errors} since the previous check)"
+            return Reading(check=CHECK, status="unfit", found=summary)
+
+    summary = f"active ports: {sum(port.is_active for port in ports)} of {len(ports)}"
+    return Reading(check=CHECK, found=summary, warning=warning, warning_is_event=True)

@@ -156,54 +156,63 @@ def skipped(check: str, reason: str) -> Reading:
 
 def memory_reading(now: MemoryReading, *, is_busy: bool = False) -> Reading:
     """``is_busy``: workers run on this host, so little free memory is only a warning."""
-    found = f"{size(now.available)} of memory available of {size(now.total)}"
-    unfit = now.available < _floor(now.total, MIN_MEMORY_FRACTION, MIN_MEMORY_BYTES, CAP_MEMORY_BYTES)
+    summary = f"{size(now.available)} of memory available of {size(now.total)}"
+    is_low = now.available < _floor(now.total, MIN_MEMORY_FRACTION, MIN_MEMORY_BYTES, CAP_MEMORY_BYTES)
     limit = now.group_limit
     if limit is not None and limit < now.total:
-        found += f", {size(now.group_free)} below the control group's limit of {size(limit)}"
-        unfit = unfit or now.group_free < _floor(limit, MIN_MEMORY_FRACTION, MIN_MEMORY_BYTES, CAP_MEMORY_BYTES)
-    if unfit and is_busy:
-        return Reading(check="memory", found=found, warning=f"little memory is left while workers run: {found}")
-    return Reading(check="memory", status="unfit" if unfit else "fit", found=found)
+        summary += f", {size(now.group_free)} below the control group's limit of {size(limit)}"
+        if now.group_free < _floor(limit, MIN_MEMORY_FRACTION, MIN_MEMORY_BYTES, CAP_MEMORY_BYTES):
+            is_low = True
+
+    if not is_low:
+        return Reading(check="memory", found=summary)
+    if is_busy:
+        return Reading(check="memory", found=summary, warning=f"memory is low while workers are running: {summary}")
+    return Reading(check="memory", status="unfit", found=summary)
 
 
 def disk_reading(now: Disk, *, is_busy: bool = False) -> Reading:
     """``is_busy``: workers run on this host. They may fill the disk of any host, so little space is only a warning."""
     if now.read_only:
         return Reading(check="disk", status="unfit", found=f"the file system of {now.path} is read-only", fact=True)
-    unfit = now.free < _floor(now.total, MIN_DISK_FRACTION, MIN_DISK_BYTES, CAP_DISK_BYTES)
-    found = f"{size(now.free)} free of {size(now.total)} in {now.path}"
-    if unfit and is_busy:
-        return Reading(check="disk", found=found, warning=f"little disk space is left while workers run: {found}")
-    return Reading(check="disk", status="unfit" if unfit else "fit", found=found)
+
+    summary = f"{size(now.free)} free of {size(now.total)} in {now.path}"
+    if now.free >= _floor(now.total, MIN_DISK_FRACTION, MIN_DISK_BYTES, CAP_DISK_BYTES):
+        return Reading(check="disk", found=summary)
+    if is_busy:
+        return Reading(check="disk", found=summary, warning=f"disk space is low while workers are running: {summary}")
+    return Reading(check="disk", status="unfit", found=summary)
 
 
-def _floor(total: int, fraction: float, least: int, cap: int) -> float:
-    return min(max(total * fraction, min(least, total / SMALL_PART)), cap)
+def _floor(total: int, fraction: float, min_bytes: int, max_bytes: int) -> float:
+    lower_bound = min(min_bytes, total / SMALL_PART)
+    return min(max(total * fraction, lower_bound), max_bytes)
 
 
 def cpu_reading(before: Cpu | None, now: Cpu) -> Reading:
     if before is None or now.at_ms <= before.at_ms:
-        return Reading(check="cpu", found="nothing to compare with yet")
-    passed_ms = now.at_ms - before.at_ms
-    waited = _rise(before.quota_wait_us, now.quota_wait_us) / 1000 / passed_ms
+        return Reading(check="cpu", found="no earlier sample to compare with yet")
+
+    elapsed_ms = now.at_ms - before.at_ms
+    quota_fraction = _rise(before.quota_wait_us, now.quota_wait_us) / 1000 / elapsed_ms
     warning = ""
-    if waited > MAX_QUOTA_WAIT:
-        warning = f"the control group's processor quota stopped its processes for {waited:.0%} of the time"
-    hot = _rise(before.hot_ms, now.hot_ms) / passed_ms
-    events = _rise(before.hot_events, now.hot_events) * 1000 / passed_ms
-    if hot > MAX_HOT or (now.hot_ms is None and events > MAX_HOT_EVENTS_PER_S):
-        if hot > MAX_HOT:
-            how = f"for {min(hot, 1):.0%} of the time"
-        else:
-            how = f"{events:.0f} times a second"
-        return Reading(check="cpu", status="unfit", found=f"a core was throttled by heat {how}", warning=warning)
-    is_known = now.hot_ms is not None or now.hot_events is not None
-    if is_known:
-        found = "no throttling by heat"
+    if quota_fraction > MAX_QUOTA_WAIT:
+        warning = f"the control group's CPU quota throttled its processes for {quota_fraction:.0%} of the time"
+
+    thermal_fraction = _rise(before.hot_ms, now.hot_ms) / elapsed_ms
+    thermal_events_per_s = _rise(before.hot_events, now.hot_events) * 1000 / elapsed_ms
+    if thermal_fraction > MAX_HOT:
+        summary = f"a CPU core overheated and was throttled for {min(thermal_fraction, 1):.0%} of the time"
+        return Reading(check="cpu", status="unfit", found=summary, warning=warning)
+    if now.hot_ms is None and thermal_events_per_s > MAX_HOT_EVENTS_PER_S:
+        summary = f"a CPU core overheated and was throttled {thermal_events_per_s:.0f} times a second"
+        return Reading(check="cpu", status="unfit", found=summary, warning=warning)
+
+    if now.hot_ms is None and now.hot_events is None:
+        summary = "this system does not report thermal throttling"
     else:
-        found = "this system does not report throttling by heat"
-    return Reading(check="cpu", found=found, warning=warning)
+        summary = "no thermal throttling"
+    return Reading(check="cpu", found=summary, warning=warning)
 
 
 def _rise(before: int | None, now: int | None) -> int:
@@ -218,38 +227,40 @@ def network_reading(before: Network | None, now: Network) -> Reading:
         before = None
     if not now.interface:
         if before is not None and before.interface:
-            found = f"{before.interface} no longer has the address {now.address}"
-            return Reading(check="network", status="unfit", found=found, fact=True)
+            summary = f"{before.interface} no longer has the address {now.address}"
+            return Reading(check="network", status="unfit", found=summary, fact=True)
         return skipped("network", f"no interface of this host has the address {now.address}")
     if not now.up or now.carrier is False:
         state = "is down" if not now.up else "has lost its carrier"
         return Reading(check="network", status="unfit", found=f"{now.interface} ({now.address}) {state}", fact=True)
-    found = f"{now.interface} has the address {now.address} and is up"
+
+    summary = f"{now.interface} has the address {now.address} and is up"
     if before is None or before.interface != now.interface or now.at_ms <= before.at_ms:
-        return Reading(check="network", found=found)
+        return Reading(check="network", found=summary)
+
     seconds = (now.at_ms - before.at_ms) / 1000
     packets = max(1, now.packets - before.packets)
-    for word, rise, fraction, least in (
+    for counter, increase, max_share, min_rate in (
         ("errors", _rise(before.errors, now.errors), MAX_ERROR_FRACTION, MIN_ERRORS_PER_S),
         ("drops", _rise(before.drops, now.drops), MAX_DROP_FRACTION, MIN_DROPS_PER_S),
     ):
-        rate = rise / seconds
-        share = rise / (packets + rise)
-        if rate > least and share > fraction:
-            found = f"{now.interface}: {rate:.0f} {word} a second, {share:.0%} of the packets"
-            if word == "drops":
-                return Reading(check="network", found=found, warning=found)
-            return Reading(check="network", status="unfit", found=found)
-    return Reading(check="network", found=found)
+        rate = increase / seconds
+        share = increase / (packets + increase)
+        if rate > min_rate and share > max_share:
+            summary = f"{now.interface}: {rate:.0f} {counter} a second, {share:.0%} of the packets"
+            if counter == "drops":
+                return Reading(check="network", found=summary, warning=summary)
+            return Reading(check="network", status="unfit", found=summary)
+    return Reading(check="network", found=summary)
 
 
 def clock_reading(before_ms: int | None, now_ms: int) -> Reading:
     """Warn if the offset of the wall clock jumps. That is never unfit: only people rely on it, to read times."""
     if before_ms is None:
-        return Reading(check="clock", found="nothing to compare with yet")
-    jumped = now_ms - before_ms
-    if abs(jumped) > CLOCK_JUMP_MS:
-        warning = f"the wall clock jumped by {jumped / 1000:+.1f} s"
+        return Reading(check="clock", found="no earlier sample to compare with yet")
+    jump_ms = now_ms - before_ms
+    if abs(jump_ms) > CLOCK_JUMP_MS:
+        warning = f"the wall clock jumped by {jump_ms / 1000:+.1f} s"
     else:
         warning = ""
     return Reading(check="clock", found=warning or "no jumps", warning=warning, warning_is_event=True)
@@ -258,58 +269,64 @@ def clock_reading(before_ms: int | None, now_ms: int) -> Reading:
 def gpu_reading(before: Iterable[Gpu], now: Iterable[Gpu]) -> Reading:
     """Report the worst device; faults come before heat. ``before``: the result of ``gpu_base``. Links that were never
     up and memory errors from before the first reading are no faults."""
-    base = {d.index: d for d in before}
-    devices = sorted(now, key=lambda d: d.index)
+    baseline = {device.index: device for device in before}
+    devices = sorted(now, key=lambda device: device.index)
     for device in devices:
-        fault = _gpu_fault(device, base.get(device.index))
+        fault = _gpu_fault(device, baseline.get(device.index))
         if fault:
             return Reading(check="gpu", status="unfit", found=f"GPU {device.index}: {fault}", fact=True)
+
     for device in devices:
         if device.celsius is not None and device.slowdown_celsius and device.celsius >= device.slowdown_celsius:
-            words = f"GPU {device.index}: {device.celsius} °C, it slows down at {device.slowdown_celsius} °C"
-            return Reading(check="gpu", status="unfit", found=words)
-    names = ", ".join(sorted({d.name for d in devices if d.name}))
-    old = [f"{d.uncorrected} on GPU {d.index}" for d in devices if d.uncorrected]
-    if old:
-        warning = f"uncorrectable memory errors from before this run: {', '.join(old)}"
-    else:
-        warning = ""
-    warning = warning or next((f"GPU {d.index} cannot be read fully: {d.unread}" for d in devices if d.unread), "")
+            summary = (
+                f"GPU {device.index}: overheated at {device.celsius} °C (throttles at {device.slowdown_celsius} °C)"
+            )
+            return Reading(check="gpu", status="unfit", found=summary)
+
+    old_errors = [f"{device.uncorrected} on GPU {device.index}" for device in devices if device.uncorrected]
+    unreadable = [device for device in devices if device.unread]
+    warning = ""
+    if old_errors:
+        warning = f"uncorrectable memory errors from before this run: {', '.join(old_errors)}"
+    elif unreadable:
+        warning = f"GPU {unreadable[0].index} cannot be read fully: {unreadable[0].unread}"
+
+    names = ", ".join(sorted({device.name for device in devices if device.name}))
     return Reading(check="gpu", found=f"{counted(len(devices), 'GPU')} without new faults ({names})", warning=warning)
 
 
 def gpu_base(before: Iterable[Gpu], now: Iterable[Gpu]) -> tuple[Gpu, ...]:
     """Return what later readings are compared with: each device as first seen, with its lowest error count. The count
     is the lowest because reloading the driver resets it to 0."""
-    base = {d.index: d for d in before}
+    baseline = {gpu.index: gpu for gpu in before}
     for device in now:
         if device.lost or device.is_unread:
             continue
-        known = base.setdefault(device.index, device)
-        counts = [c for c in (known.uncorrected, device.uncorrected) if c is not None]
-        base[device.index] = replace(known, uncorrected=min(counts, default=None))
-    return tuple(base.values())
+        first_seen = baseline.setdefault(device.index, device)
+        counts = [count for count in (first_seen.uncorrected, device.uncorrected) if count is not None]
+        baseline[device.index] = replace(first_seen, uncorrected=min(counts, default=None))
+    return tuple(baseline.values())
 
 
 def _gpu_fault(device: Gpu, before: Gpu | None) -> str:
     if device.lost:
-        return f"does not answer: {device.lost}"
-    new = _rise(before.uncorrected if before is not None else None, device.uncorrected)
-    if new:
-        return counted(new, "new uncorrectable memory error")
+        return f"not responding: {device.lost}"
+    if before is not None:
+        new_errors = _rise(before.uncorrected, device.uncorrected)
+        if new_errors:
+            return counted(new_errors, "new uncorrectable memory error")
     if device.remap_failed:
-        return "a faulty memory row could not be replaced"
+        return "failed to remap a faulty memory row"
     if device.remap_pending:
-        return "a faulty memory row will be replaced when the GPU is reset"
+        return "a faulty memory row is waiting to be remapped; reset the GPU"
     if device.recovery_action in RECOVERY_ACTIONS:
         return f"the driver asks for {RECOVERY_ACTIONS[device.recovery_action]}"
-    if before is not None and not device.is_unread:
-        was_up = before.links_up
-    else:
-        was_up = ()
-    down = [n for n in was_up if n not in (*device.links_up, *device.links_unread)]
-    if down:
-        return f"NVLink {', '.join(map(str, down))} went down"
+
+    if before is None or device.is_unread:
+        return ""
+    down_links = [link for link in before.links_up if link not in (*device.links_up, *device.links_unread)]
+    if down_links:
+        return f"NVLink {', '.join(map(str, down_links))} went down"
     return ""
 
 
@@ -317,8 +334,8 @@ def command_reading(code: int, output: str) -> Reading:
     """Judge the exit code of the site's command. The first line of its output is the reason."""
     if code == 0:
         return Reading(check="command", found=one_line(output) or "exit code 0")
-    found = one_line(output) or f"the health command ended with exit code {code}"
-    return Reading(check="command", status="unfit", found=found, fact=True)
+    reason = one_line(output) or f"the health command ended with exit code {code}"
+    return Reading(check="command", status="unfit", found=reason, fact=True)
 
 
 # -- from readings to the host's fitness------------------------------------------------------------------------------
@@ -355,25 +372,34 @@ class _CheckHistory:
     warnings: int = 0
 
     def take(self, reading: Reading, now_ms: int) -> Iterator[HealthMessage]:
-        was_skipped, self.skipped = self.skipped, reading.status == "skipped"
-        if self.skipped != was_skipped:
-            yield HealthMessage(check=reading.check, kind="skipped" if self.skipped else "runs", text=reading.found)
+        was_skipped = self.skipped
+        self.skipped = reading.status == "skipped"
         if self.skipped:
+            if not was_skipped:
+                yield HealthMessage(check=reading.check, kind="skipped", text=reading.found)
             return
+        if was_skipped:
+            yield HealthMessage(check=reading.check, kind="runs", text=reading.found)
+
         if reading.status == "unfit":
             self.good = 0
-            self.bad = self.bad + 1
+            self.bad += 1
             self.until_ms = max(self.until_ms, now_ms + reading.lasting_ms)
             if self.reason is None and (reading.fact or self.bad >= TREND_READINGS):
                 self.reason = reading.found
         else:
             self.bad = 0
-            self.good += now_ms >= self.until_ms
+            if now_ms >= self.until_ms:
+                self.good += 1
             if self.good >= GOOD_READINGS:
                 self.reason = None
+
+        if not reading.warning:
+            self.warnings = 0
+            return
+        self.warnings += 1
         # A lasting state is reported once, an event each time.
-        self.warnings = self.warnings + 1 if reading.warning else 0
-        if reading.warning and (reading.warning_is_event or self.warnings == TREND_READINGS):
+        if reading.warning_is_event or self.warnings == TREND_READINGS:
             yield HealthMessage(check=reading.check, kind="warning", text=reading.warning)
 
 
@@ -386,20 +412,25 @@ class Judge:
     def take(self, readings: Iterable[Reading], now_ms: int) -> tuple[Fitness, tuple[HealthMessage, ...]]:
         messages: list[HealthMessage] = []
         for reading in readings:
-            messages += self._checks.setdefault(reading.check, _CheckHistory()).take(reading, now_ms)
+            history = self._checks.setdefault(reading.check, _CheckHistory())
+            messages += history.take(reading, now_ms)
         return self.fitness(), tuple(messages)
 
     def fitness(self) -> Fitness:
-        reasons = {name: f"{name}: {c.reason}" for name, c in sorted(self._checks.items()) if c.reason is not None}
+        reasons = {
+            name: f"{name}: {history.reason}"
+            for name, history in sorted(self._checks.items())
+            if history.reason is not None
+        }
         return Fitness(fit=not reasons, reason=one_line("; ".join(reasons.values())), failed=frozenset(reasons))
 
 
 def one_line(text: str) -> str:
     """Return the first line that is not blank, printable, with at most ``MAX_REASON_CHARS`` characters."""
     for line in text.splitlines():
-        plain = "".join(c if c.isprintable() else " " for c in line).strip()
-        if plain:
-            return plain[:MAX_REASON_CHARS]
+        printable = "".join(char if char.isprintable() else " " for char in line).strip()
+        if printable:
+            return printable[:MAX_REASON_CHARS]
     return ""
 
 

@@ -93,9 +93,9 @@ def test_load_and_quota_are_not_a_fault() -> None:
 
 def test_throttling_by_heat() -> None:
     hot = cpu_reading(Cpu(at_ms=0, hot_ms=1_000), Cpu(at_ms=5_000, hot_ms=2_500))
-    assert (hot.status, hot.fact) == ("unfit", False) and mentions(hot.found, "heat", "30%")
+    assert (hot.status, hot.fact) == ("unfit", False) and mentions(hot.found, "overheated", "30%")
     counted = cpu_reading(Cpu(at_ms=0, hot_events=0), Cpu(at_ms=5_000, hot_events=200))
-    assert counted.status == "unfit" and mentions(counted.found, "heat", "40 times")
+    assert counted.status == "unfit" and mentions(counted.found, "overheated", "40 times")
     assert cpu_reading(None, Cpu(at_ms=0, hot_ms=10**9)).status == "fit", "what was before is not known"
     assert cpu_reading(Cpu(at_ms=0, hot_ms=50), Cpu(at_ms=5_000, hot_ms=1)).status == "fit", "counters began anew"
 
@@ -153,7 +153,7 @@ def test_a_clock_jump_is_only_a_warning() -> None:
     [
         (Gpu(index=3, lost="GPU is lost"), ("GPU 3", "GPU is lost")),
         (Gpu(index=0, uncorrected=2), ("GPU 0", "2 new", "uncorrectable")),
-        (Gpu(index=0, remap_failed=True), ("row", "not be replaced")),
+        (Gpu(index=0, remap_failed=True), ("row", "remap")),
         (
             Gpu(index=0, remap_pending=True),
             ("row", "reset"),

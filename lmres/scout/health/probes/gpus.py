@@ -67,8 +67,9 @@ class Gpus:
             count = self._nvml.nvmlDeviceGetCount()
         except self._nvml.NVMLError as error:
             self.close()
-            kind = BrokenDriver if error.value in _BROKEN else CannotRead
-            raise kind(f"NVML cannot be started: {error}") from error
+            error_type = BrokenDriver if error.value in _BROKEN else CannotRead
+            raise error_type(f"failed to initialize NVML: {error}") from error
+
         self._visible = self._chosen(count, environ.get("CUDA_VISIBLE_DEVICES"))
         if not self._visible:
             self.close()
@@ -84,15 +85,18 @@ class Gpus:
     def memory(self) -> dict[int, GpuMemory]:
         """Return the memory of each device that reports it, by index."""
         nvml = self._nvml
-        found = {}
+        usage = {}
         for index in self._visible:
             with contextlib.suppress(nvml.NVMLError):  # ``read`` reports a broken device
                 device = nvml.nvmlDeviceGetHandleByIndex(index)
                 by_pid = {}
                 with contextlib.suppress(nvml.NVMLError):
-                    by_pid = {p.pid: p.usedGpuMemory or 0 for p in nvml.nvmlDeviceGetComputeRunningProcesses(device)}
-                found[index] = GpuMemory(used=nvml.nvmlDeviceGetMemoryInfo(device).used, by_pid=by_pid)
-        return found
+                    by_pid = {
+                        process.pid: process.usedGpuMemory or 0
+                        for process in nvml.nvmlDeviceGetComputeRunningProcesses(device)
+                    }
+                usage[index] = GpuMemory(used=nvml.nvmlDeviceGetMemoryInfo(device).used, by_pid=by_pid)
+        return usage
 
     def close(self) -> None:
         with contextlib.suppress(self._nvml.NVMLError):
@@ -102,23 +106,26 @@ class Gpus:
         """Return the indices of the visible devices, which may be given by index, UUID or the beginning of a UUID."""
         if visible is None:
             return list(range(count))
-        chosen = []
-        for word in filter(None, map(str.strip, visible.split(","))):
-            if word.isdecimal():
-                chosen.append(int(word))
-            elif word.startswith("GPU-"):
+        indices = []
+        for entry in filter(None, map(str.strip, visible.split(","))):
+            if entry.isdecimal():
+                indices.append(int(entry))
+            elif entry.startswith("GPU-"):
                 uuids = [self._uuid(i) for i in range(count)]
-                named = [i for i, uuid in enumerate(uuids) if uuid and uuid.startswith(word)]
-                chosen += named[:1] or [i for i, uuid in enumerate(uuids) if uuid is None]
-        return [i for i in dict.fromkeys(chosen) if i < count]
+                matches = [i for i, uuid in enumerate(uuids) if uuid and uuid.startswith(entry)]
+                if matches:
+                    indices.append(matches[0])
+                else:
+                    indices += [i for i, uuid in enumerate(uuids) if uuid is None]
+        return [i for i in dict.fromkeys(indices) if i < count]
 
     def _pci_addresses(self) -> frozenset[PciAddress] | None:
         nvml = self._nvml
         try:
-            found = [nvml.nvmlDeviceGetPciInfo(nvml.nvmlDeviceGetHandleByIndex(index)) for index in self._visible]
+            pci_infos = [nvml.nvmlDeviceGetPciInfo(nvml.nvmlDeviceGetHandleByIndex(index)) for index in self._visible]
         except nvml.NVMLError:  # ``read`` reports a broken device
             return None
-        return frozenset((info.domain, info.bus, info.device) for info in found)
+        return frozenset((info.domain, info.bus, info.device) for info in pci_infos)
 
     def _uuid(self, index: int) -> str | None:
         """Return None for a broken device, which may be the one that is meant."""
@@ -142,7 +149,7 @@ class Gpus:
         nvml = self._nvml
         unread: dict[str, str] = {}
 
-        def ask(what: str, function: str, *args: int | list[int]) -> Any:
+        def query(what: str, function: str, *args: int | list[int]) -> Any:
             """Return a value, or None. If the device may have the value, the reason goes to ``unread``."""
             try:
                 value = getattr(nvml, function)(device, *args)
@@ -159,24 +166,34 @@ class Gpus:
             self._answered.add((index, what))
             return value
 
-        name = ask("name", "nvmlDeviceGetName")
-        rows = ask("remapped rows", "nvmlDeviceGetRemappedRows")
-        fields = ask("recovery action", "nvmlDeviceGetFieldValues", [_RECOVERY_ACTION_FIELD])
-        errors = nvml.NVML_MEMORY_ERROR_TYPE_UNCORRECTED, nvml.NVML_VOLATILE_ECC
+        name = query("name", "nvmlDeviceGetName")
+
+        remap_pending = False
+        remap_failed = False
+        remapped_rows = query("remapped rows", "nvmlDeviceGetRemappedRows")
+        if remapped_rows:
+            _corrected, _uncorrected, remap_pending, remap_failed = remapped_rows
+
+        recovery_action = 0
+        fields = query("recovery action", "nvmlDeviceGetFieldValues", [_RECOVERY_ACTION_FIELD])
+        if fields and fields[0].nvmlReturn == 0:
+            recovery_action = fields[0].value.uiVal
+
+        ecc_counter = (nvml.NVML_MEMORY_ERROR_TYPE_UNCORRECTED, nvml.NVML_VOLATILE_ECC)
         slowdown = nvml.NVML_TEMPERATURE_THRESHOLD_SLOWDOWN
         links = range(MAX_LINKS)
         return Gpu(
             index=index,
             name=_text(name or ""),
-            uncorrected=ask("memory errors", "nvmlDeviceGetTotalEccErrors", *errors),
-            remap_pending=bool(rows and rows[2]),
-            remap_failed=bool(rows and rows[3]),
-            recovery_action=fields[0].value.uiVal if fields and fields[0].nvmlReturn == 0 else 0,
-            celsius=ask("temperature", "nvmlDeviceGetTemperature", nvml.NVML_TEMPERATURE_GPU),
-            slowdown_celsius=ask("slow-down temperature", "nvmlDeviceGetTemperatureThreshold", slowdown),
-            links_up=tuple(n for n in links if ask(f"NVLink {n}", "nvmlDeviceGetNvLinkState", n)),
-            links_unread=tuple(n for n in links if f"NVLink {n}" in unread),
-            unread=next((f"{what}: {why}" for what, why in unread.items()), ""),
+            uncorrected=query("memory errors", "nvmlDeviceGetTotalEccErrors", *ecc_counter),
+            remap_pending=bool(remap_pending),
+            remap_failed=bool(remap_failed),
+            recovery_action=recovery_action,
+            celsius=query("temperature", "nvmlDeviceGetTemperature", nvml.NVML_TEMPERATURE_GPU),
+            slowdown_celsius=query("slow-down temperature", "nvmlDeviceGetTemperatureThreshold", slowdown),
+            links_up=tuple(link for link in links if query(f"NVLink {link}", "nvmlDeviceGetNvLinkState", link)),
+            links_unread=tuple(link for link in links if f"NVLink {link}" in unread),
+            unread=next((f"{label}: {reason}" for label, reason in unread.items()), ""),
         )
 
 
@@ -191,8 +208,7 @@ def _import() -> Any:
     try:
         import pynvml
     except ImportError:
-        there = os.path.exists("/dev/nvidiactl")  # noqa: PTH110 (a device)
-        if there:
+        if os.path.exists("/dev/nvidiactl"):  # noqa: PTH110 (a device)
             hint = "a GPU is present, but the package nvidia-ml-py is not installed"
         else:
             hint = "no NVIDIA driver found"

@@ -52,18 +52,20 @@ class OomWatch:
         """Return the evidence that the kernel killed this process because memory ran out; empty if there is none."""
         with self._lock:
             self._read_log()
-            group, host = self._counts()
-            in_group = _rose(self._group, group)
-            if pid in self._killed or in_group:
+            cgroup_kills, host_kills = self._counts()
+            killed_in_cgroup = _rose(self._group, cgroup_kills)
+            if pid in self._killed or killed_in_cgroup:
                 self._killed.discard(pid)
-                self._group, self._host = _taken(self._group, group), _taken(self._host, host)
-                if in_group:
-                    if _rose(self._hits, cgroups.limit_hits(self._membership, self._root)):
-                        return GROUP
-                    return KERNEL
-                return HOST
-            if self._log is None and group is None and _rose(self._host, host):
-                self._host = _taken(self._host, host)
+                self._group = _taken(self._group, cgroup_kills)
+                self._host = _taken(self._host, host_kills)
+                if not killed_in_cgroup:
+                    return HOST
+                if _rose(self._hits, cgroups.limit_hits(self._membership, self._root)):
+                    return GROUP
+                return KERNEL
+
+            if self._log is None and cgroup_kills is None and _rose(self._host, host_kills):
+                self._host = _taken(self._host, host_kills)
                 return HOST
             return ""
 
@@ -74,8 +76,8 @@ class OomWatch:
                 self._log = None
 
     def _counts(self) -> tuple[int | None, int | None]:
-        group = cgroups.oom_kills(self._membership, self._root)
-        return group, cgroups.fields(self._vmstat).get("oom_kill")
+        cgroup_kills = cgroups.oom_kills(self._membership, self._root)
+        return cgroup_kills, cgroups.fields(self._vmstat).get("oom_kill")
 
     def _read_log(self) -> None:
         if self._log is None:

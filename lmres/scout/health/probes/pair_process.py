@@ -47,7 +47,9 @@ class _Relay(dist.Store):  # type: ignore[misc]
         self._channel.sendall(json.dumps(message).encode() + b"\n")
 
     def set(self, key: str, value: bytes | str) -> None:
-        self._values[key] = base64.b64encode(value.encode() if isinstance(value, str) else value).decode()
+        if isinstance(value, str):
+            value = value.encode()
+        self._values[key] = base64.b64encode(value).decode()
         self.say({"set": {key: self._values[key]}})
 
     def add(self, key: str, amount: int) -> int:
@@ -70,36 +72,53 @@ class _Relay(dist.Store):  # type: ignore[misc]
 def try_product(devices: int) -> dict[str, object]:
     """Multiply on at most so many GPUs, or else on the processor, and compare with sums of integers."""
     left, right = torch.randint(-1, 2, (2, SIDE, SIDE), generator=torch.Generator().manual_seed(0))
-    known = torch.stack([(row[:, None] * right).sum(0) for row in left])
-    count = min(devices, torch.cuda.device_count()) if devices else 0
-    for device in [f"cuda:{n}" for n in range(count)] or ["cpu"]:
-        tiles = GPU_TILES if count else 1
-        for dtype in (torch.float32, torch.float16, torch.bfloat16) if count else (torch.float32,):
-            found = torch.matmul(left.to(device, dtype).repeat(tiles, 1), right.to(device, dtype).repeat(1, tiles))
-            if wrong := int((found != known.to(device, dtype).repeat(tiles, tiles)).sum()):
-                return {"wrong": f"a matrix product on {device} has wrong values: {wrong} of {found.numel()} ({dtype})"}
-    return {"devices": count}
+    expected = torch.stack([(row[:, None] * right).sum(0) for row in left])
+
+    num_gpus = min(devices, torch.cuda.device_count()) if devices else 0
+    if num_gpus:
+        tiles = GPU_TILES
+        dtypes = [torch.float32, torch.float16, torch.bfloat16]
+    else:
+        tiles = 1
+        dtypes = [torch.float32]
+
+    for device in _device_names(num_gpus):
+        for dtype in dtypes:
+            actual = torch.matmul(left.to(device, dtype).repeat(tiles, 1), right.to(device, dtype).repeat(1, tiles))
+            num_wrong = int((actual != expected.to(device, dtype).repeat(tiles, tiles)).sum())
+            if num_wrong:
+                fault = f"a matrix product on {device} has wrong values: {num_wrong} of {actual.numel()} ({dtype})"
+                return {"wrong": fault}
+    return {"devices": num_gpus}
+
+
+def _device_names(num_gpus: int) -> list[str]:
+    if not num_gpus:
+        return ["cpu"]
+    return [f"cuda:{index}" for index in range(num_gpus)]
 
 
 def try_collective(store: dist.Store, rank: int, devices: int) -> dict[str, object]:
     """All-reduce between each GPU and that of the partner with its number, since each may have its own port."""
     dist.init_process_group("nccl" if devices else "gloo", store=store, rank=rank, world_size=2)
     slowest_s = 0.0
-    for device in [f"cuda:{n}" for n in range(devices)] or ["cpu"]:
+    for device in _device_names(devices):
+        group = None
         if devices:
             torch.cuda.set_device(device)
-        group = dist.new_group() if devices else None  # a group of NCCL serves one GPU
+            group = dist.new_group()  # a group of NCCL serves one GPU
+
         values = torch.empty(COLLECTIVE_BYTES[devices > 0] // 4, device=device)
-        times = []
+        durations_s = []
         for _ in range(REPEATS):
             values.fill_(rank + 1)[0].item()
-            began_s = time.perf_counter()
+            start_s = time.perf_counter()
             dist.all_reduce(values, group=group)
             values[0].item()  # waits for the GPU
-            times.append(time.perf_counter() - began_s)
+            durations_s.append(time.perf_counter() - start_s)
             if wrong := int((values != 3).sum()):
-                return {"error": f"an all-reduce on {device} has wrong values: {wrong}"}
-        slowest_s = max(slowest_s, min(times))
+                return {"error": f"an all-reduce on {device} has wrong values: {wrong} of {values.numel()}"}
+        slowest_s = max(slowest_s, min(durations_s))
     return {"seconds": slowest_s}
 
 
@@ -109,8 +128,11 @@ def serve(channel: socket.socket, task: Mapping[str, Any]) -> None:
     os.environ.update(task["environ"] | _STORE_FOR_ONE_THREAD)
     torch.set_num_threads(1)
     try:
-        rank, devices = task["rank"], task["devices"]
-        relay.say(try_product(devices) if rank is None else try_collective(relay, rank, devices))
+        if task["rank"] is None:
+            result = try_product(task["devices"])
+        else:
+            result = try_collective(relay, task["rank"], task["devices"])
+        relay.say(result)
     except Exception as error:
         relay.say({"error": f"{type(error).__name__}: {error}"})
     while channel.recv(1 << 16):

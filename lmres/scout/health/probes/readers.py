@@ -29,44 +29,47 @@ class CannotRead(Exception):
 
 def read_memory() -> MemoryReading:
     host = psutil.virtual_memory()
-    group = min(cgroups.memory_groups(), key=lambda g: g.free, default=None)
+    group = min(cgroups.memory_groups(), key=lambda group: group.free, default=None)
     if group is None:
-        limits = {}
-    else:
-        limits = {"group_limit": group.limit, "group_free": group.free}
-    return MemoryReading(total=host.total, available=host.available, **limits)
+        return MemoryReading(total=host.total, available=host.available)
+    return MemoryReading(total=host.total, available=host.available, group_limit=group.limit, group_free=group.free)
 
 
 def read_disk(path: Path) -> Disk:
     try:
         status = os.statvfs(path)
     except OSError as error:
-        raise CannotRead(f"the file system of {path} does not answer: {error.strerror}") from error
+        raise CannotRead(f"failed to query the file system of {path}: {error.strerror}") from error
     total = status.f_blocks * status.f_frsize
     free = status.f_bavail * status.f_frsize
     return Disk(path=str(path), total=total, free=free, read_only=bool(status.f_flag & os.ST_RDONLY))
 
 
 def read_cpu(now_ms: int, cpus: Path = CPUS) -> Cpu:
-    def worst(name: str) -> int | None:
+    def max_over_cores(name: str) -> int | None:
         counts = map(cgroups.number, cpus.glob(f"cpu[0-9]*/thermal_throttle/core_throttle_{name}"))
-        return max((n for n in counts if n is not None), default=None)
+        return max((count for count in counts if count is not None), default=None)
 
     quota_wait_us = cgroups.quota_wait_us()
-    return Cpu(at_ms=now_ms, quota_wait_us=quota_wait_us, hot_ms=worst("total_time_ms"), hot_events=worst("count"))
+    return Cpu(
+        at_ms=now_ms,
+        quota_wait_us=quota_wait_us,
+        hot_ms=max_over_cores("total_time_ms"),
+        hot_events=max_over_cores("count"),
+    )
 
 
 def read_network(now_ms: int, address: str, networks: Path = NETWORKS) -> Network:
     """Read the interface that has ``address``."""
-    interface = next((name for name, each in interface_addresses() if each == address), "")
+    interface = next((name for name, assigned in interface_addresses() if assigned == address), "")
     if not interface:
         return Network(at_ms=now_ms, address=address, interface="")
     folder = networks / interface.partition(":")[0]  # eth0:1 is another address of eth0
     if not folder.is_dir():
         raise CannotRead(f"{folder} does not exist")
 
-    def count(name: str) -> int:
-        return sum(cgroups.number(folder / "statistics" / f"{way}_{name}") or 0 for way in ("rx", "tx"))
+    def read_counter(name: str) -> int:
+        return sum(cgroups.number(folder / "statistics" / f"{direction}_{name}") or 0 for direction in ("rx", "tx"))
 
     is_up = True
     with suppress(OSError, ValueError):
@@ -78,9 +81,9 @@ def read_network(now_ms: int, address: str, networks: Path = NETWORKS) -> Networ
         interface=interface,
         up=is_up,
         carrier=None if carrier is None else carrier == 1,
-        packets=count("packets"),
-        errors=count("errors"),
-        drops=count("dropped"),
+        packets=read_counter("packets"),
+        errors=read_counter("errors"),
+        drops=read_counter("dropped"),
     )
 
 
@@ -93,25 +96,37 @@ def interface_addresses() -> Iterator[tuple[str, str]]:
 
 def read_ports(devices: Path = RDMA_DEVICES, environ: Mapping[str, str] = os.environ) -> tuple[rdma.Port, ...]:
     """Read the RDMA ports that NCCL may use. A counter that the device does not have counts as 0."""
-    found = []
-    choice = environ.get("NCCL_IB_HCA", "")
-    for folder in sorted(devices.glob("*/ports/*")) if environ.get("NCCL_IB_DISABLE") != "1" else ():
+    if environ.get("NCCL_IB_DISABLE") == "1":
+        return ()
+
+    ports = []
+    selector = environ.get("NCCL_IB_HCA", "")
+    for folder in sorted(devices.glob("*/ports/*")):
         name = f"{folder.parent.parent.name}:{folder.name}"
-        if rdma.is_selected(choice, name):
-            state = _text(folder / "state").rpartition(":")[2].strip()  # "4: ACTIVE"
-            if not state:
-                raise CannotRead(f"{folder / 'state'} is empty")
-            counts = {}
-            for path in (*rdma.ERROR_COUNTERS, "counters/link_downed"):  # ``hw_counters`` may be those of the device
-                counts[path] = (
-                    cgroups.number((folder if (folder / path).exists() else folder.parent.parent) / path) or 0
-                )
-            errors = sum(counts[path] // one for path, one in rdma.ERROR_COUNTERS.items())
-            port = rdma.Port(name=name, state=state, downed=counts["counters/link_downed"], errors=errors)
-            has_rate = port.is_active and (folder / "rate").exists()  # without a link, reading it may fail
-            rate = float(_text(folder / "rate").partition(" ")[0]) if has_rate else 0.0  # "400 Gb/sec (4X NDR)"
-            found.append(replace(port, is_chosen=bool(choice), rate=rate))
-    return tuple(found)
+        if rdma.is_selected(selector, name):
+            ports.append(_read_port(folder, name, is_chosen=bool(selector)))
+    return tuple(ports)
+
+
+def _read_port(folder: Path, name: str, *, is_chosen: bool) -> rdma.Port:
+    state = _text(folder / "state").rpartition(":")[2].strip()  # "4: ACTIVE"
+    if not state:
+        raise CannotRead(f"failed to read the state of an RDMA port: {folder / 'state'} is empty")
+
+    def read_counter(counter: str) -> int:
+        path = folder / counter
+        if not path.exists():  # ``hw_counters`` may be those of the device
+            path = folder.parent.parent / counter
+        return cgroups.number(path) or 0
+
+    errors = sum(read_counter(counter) // per_error for counter, per_error in rdma.ERROR_COUNTERS.items())
+    downed = read_counter("counters/link_downed")
+    port = rdma.Port(name=name, state=state, downed=downed, errors=errors, is_chosen=is_chosen)
+    if not port.is_active or not (folder / "rate").exists():  # without a link, reading the rate may fail
+        return port
+
+    rate, _, _ = _text(folder / "rate").partition(" ")  # "400 Gb/sec (4X NDR)"
+    return replace(port, rate=float(rate))
 
 
 def read_driver(modules: Path = Path("/sys/module")) -> str:
@@ -125,7 +140,9 @@ def read_clock() -> int:
     so that a pause in between is not taken for a jump."""
     before = time.monotonic_ns()
     wall = time.time_ns()
-    return (wall - (before + time.monotonic_ns()) // 2) // 1_000_000
+    after = time.monotonic_ns()
+    midpoint = (before + after) // 2
+    return (wall - midpoint) // 1_000_000
 
 
 class KernelLog:
@@ -159,8 +176,13 @@ class KernelLog:
                 raise CannotRead(f"the kernel log can no longer be read: {error.strerror}") from error
             if not record:
                 break
+
             text = record.decode("utf-8", "replace")
-            messages.append(text.partition(";")[2].partition("\n")[0] if ";" in text else text.strip())
+            _, separator, message = text.partition(";")
+            if separator:
+                messages.append(message.partition("\n")[0])
+            else:
+                messages.append(text.strip())
         return messages
 
     def close(self) -> None:

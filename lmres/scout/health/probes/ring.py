@@ -77,7 +77,9 @@ class RingCheck:
             self._give_up(error)
 
     def see(self, records: Iterable[PairCheck | None]) -> None:
-        self._seen = {each.by: each for each in records if each is not None and each.token == self.record.token}
+        self._seen = {
+            record.by: record for record in records if record is not None and record.token == self.record.token
+        }
 
     def cancel(self, wait_s: float = 0.0) -> None:
         self._cancelled.set()
@@ -94,21 +96,25 @@ class RingCheck:
         self._say(partner="", values={}, is_done=True)
 
     def _give_up(self, error: Exception) -> None:
-        log.warning("this host is not checked with others, because the check itself failed: %r", error)
+        log.warning("skipping the pairwise network check of this host, because the check itself failed: %r", error)
         self._say(is_done=True)
 
     def _check(self) -> str | None:
         self._say(has_rdma=rdma.is_any_active(readers.read_ports()))
         if self._gpus is not None:
             self._try_product(self._gpus if has_gpus() else 0)
-        for partner in () if self.record.product else self.partners:
-            if (result := self._try_with(partner)) is not None:
-                self._say(results={**self.record.results, partner: result})
+
+        if not self.record.product:
+            for partner in self.partners:
+                result = self._try_with(partner)
+                if result is not None:
+                    self._say(results={**self.record.results, partner: result})
         self._say(partner="", values={})
+
         if self._gpus is not None and not self.record.product and is_suspect(self.record):
             for _ in self._turns(ROUNDS * _limit_s(self.record.devices)):
-                seen = filter(None, map(self._seen.get, self.partners))
-                if all(theirs.is_done or len(theirs.results) >= len(self.partners) for theirs in seen):
+                partner_records = filter(None, map(self._seen.get, self.partners))
+                if all(record.is_done or len(record.results) >= len(self.partners) for record in partner_records):
                     break
         return fault_of(self.record, list(self._seen.values()), is_alone=not self.partners)
 
@@ -117,8 +123,8 @@ class RingCheck:
         self._poke()
 
     def _turns(self, limit_s: float) -> Iterator[None]:
-        end_s = time.monotonic() + limit_s
-        while time.monotonic() < end_s:
+        deadline_s = time.monotonic() + limit_s
+        while time.monotonic() < deadline_s:
             yield
             if self._cancelled.wait(_POLL_S):
                 raise _Cancelled
@@ -126,52 +132,55 @@ class RingCheck:
     def _try_product(self, gpus: int) -> None:
         """Only a wrong result or a broken GPU is a fault. Another job may hold the memory, for example."""
         with started(self._host, None, gpus) as messages:
-            too_late = {"error": f"no result within {_limit_s(gpus):g} s"}
-            found = next((m for _ in self._turns(_limit_s(gpus)) for m in messages.read()), too_late)
-        error = found.get("error", "")
-        if "wrong" in found or source_of(error) == "hardware":
-            self._say(product=one_line(found.get("wrong", error)))
+            timeout_reply = {"error": f"no result within {_limit_s(gpus):g} s"}
+            replies = (message for _ in self._turns(_limit_s(gpus)) for message in messages.read())
+            reply = next(replies, timeout_reply)
+
+        error = reply.get("error", "")
+        if "wrong" in reply or source_of(error) == "hardware":
+            self._say(product=one_line(reply.get("wrong", error)))
         elif error:
-            log.warning("the matrix product of this host is not checked: %s", one_line(error))
+            log.warning("skipping the matrix product test of this host, because it could not run: %s", one_line(error))
             self._say(unchecked=one_line(error))
         elif self._shares_gpus:
-            self._say(devices=found["devices"])
+            self._say(devices=reply["devices"])
 
     def _try_with(self, partner: str) -> PairResult | None:
         """Return None if the partner does not come."""
-        me = self.record.by
+        local_id = self.record.by
         self._say(partner=partner, values={})
         for _ in self._turns(ROUNDS * _limit_s(self.record.devices)):
-            theirs = self._seen.get(partner)
-            if theirs is not None and (me in theirs.results or theirs.is_done):
-                return theirs.results.get(me)
-            if theirs is not None and theirs.partner == me:
-                return self._collective(theirs)
+            partner_record = self._seen.get(partner)
+            if partner_record is not None and (local_id in partner_record.results or partner_record.is_done):
+                return partner_record.results.get(local_id)
+            if partner_record is not None and partner_record.partner == local_id:
+                return self._collective(partner_record)
         return None
 
     def _collective(self, theirs: PairCheck) -> PairResult | None:
         """Both sides have a result from the first that has one. It then ends its process."""
-        me = self.record.by
+        local_id = self.record.by
         devices = min(self.record.devices, theirs.devices)
-        sent = dict[str, str]()
-        with started(self._host, int(me > theirs.by), devices) as messages:
+        rank = 1 if local_id > theirs.by else 0
+        sent_values: dict[str, str] = {}
+        with started(self._host, rank, devices) as messages:
             for _ in self._turns(_limit_s(devices)):
                 theirs = self._seen.get(theirs.by, theirs)
-                if me in theirs.results or theirs.is_done:
-                    return theirs.results.get(me)
-                if theirs.partner == me and theirs.values != sent:
-                    sent = theirs.values
-                    messages.send({"set": sent})
-                for found in messages.read():
-                    if "set" in found:
-                        self._say(values={**self.record.values, **found["set"]})
+                if local_id in theirs.results or theirs.is_done:
+                    return theirs.results.get(local_id)
+                if theirs.partner == local_id and theirs.values != sent_values:
+                    sent_values = theirs.values
+                    messages.send({"set": sent_values})
+                for message in messages.read():
+                    if "set" in message:
+                        self._say(values={**self.record.values, **message["set"]})
                         continue
-                    error = one_line(found.get("error", ""))
-                    result = PairResult(devices=devices, seconds=found.get("seconds", 0.0), error=error)
+                    error = one_line(message.get("error", ""))
+                    result = PairResult(devices=devices, seconds=message.get("seconds", 0.0), error=error)
                     self._say(results={**self.record.results, theirs.by: result})
                     # Keep the process until the partner has a result too, or it would see a broken link.
                     for _ in self._turns(TRY_S):
-                        if me in self._seen[theirs.by].results or self._seen[theirs.by].is_done:
+                        if local_id in self._seen[theirs.by].results or self._seen[theirs.by].is_done:
                             break
                     return result
         return PairResult(devices=devices, error=f"no result within {_limit_s(devices):g} s")
@@ -210,7 +219,7 @@ class Messages:
         *lines, self._rest = (self._rest + data).split(b"\n")
         if data:
             return [json.loads(line) for line in lines]
-        return [{"error": "the process of the check has crashed"}]
+        return [{"error": "the health check subprocess crashed"}]
 
 
 @contextlib.contextmanager
@@ -218,21 +227,21 @@ def started(host: CheckedHost, rank: int | None, devices: int) -> Iterator[Messa
     """Start a try. Without GPUs it is a fork, which has torch already, so a host that trains hardly notices it."""
     environ = {} if devices else _gloo_interface(host.address())
     task = {"rank": rank, "devices": devices, "environ": environ}
-    ours, theirs = socket.socketpair()
-    with ours:
-        with theirs:
+    parent_socket, child_socket = socket.socketpair()
+    with parent_socket:
+        with child_socket:
             if devices:
                 command = [sys.executable, "-m", pair_process.__name__, json.dumps(task)]
-                actions: list[Any] = [(os.POSIX_SPAWN_DUP2, theirs.fileno(), 0)]
+                actions: list[Any] = [(os.POSIX_SPAWN_DUP2, child_socket.fileno(), 0)]
                 actions += [(os.POSIX_SPAWN_OPEN, fd, os.devnull, os.O_WRONLY, 0) for fd in (1, 2)]
                 blocked = signal.valid_signals()
                 pid = os.posix_spawn(sys.executable, command, os.environ, file_actions=actions, setsigmask=blocked)
             else:
-                pid = _fork(theirs, task)
+                pid = _fork(child_socket, task)
         process = psutil.Process(pid)
         try:
             host.on_spawn(pid)
-            yield Messages(ours)
+            yield Messages(parent_socket)
         finally:
             with contextlib.suppress(psutil.Error):  # a process may be stuck in a driver
                 process.kill()
@@ -262,10 +271,14 @@ def _fork(channel: socket.socket, task: Mapping[str, object]) -> int:
 
 def _gloo_interface(address: str) -> dict[str, str]:
     """Return the variable that leads gloo over the network of the program, or else over that of the agents."""
-    wanted = os.environ.get("NCCL_SOCKET_IFNAME", "") if has_gpus() else ""
-    if os.environ.get("GLOO_SOCKET_IFNAME") and not wanted:
+    nccl_ifname = os.environ.get("NCCL_SOCKET_IFNAME", "") if has_gpus() else ""
+    if os.environ.get("GLOO_SOCKET_IFNAME") and not nccl_ifname:
         return {}
-    known = [(name, each) for name, each in readers.interface_addresses() if name != "lo" or each == address]
-    names = [name for name, each in known if each == address and rdma.is_selected(wanted, name)]
-    names += [name for name, _ in known if wanted and rdma.is_selected(wanted, name)]
-    return {"GLOO_SOCKET_IFNAME": names[0]} if names else {}
+
+    interfaces = [(name, ip) for name, ip in readers.interface_addresses() if name != "lo" or ip == address]
+    candidates = [name for name, ip in interfaces if ip == address and rdma.is_selected(nccl_ifname, name)]
+    if nccl_ifname:
+        candidates += [name for name, _ in interfaces if rdma.is_selected(nccl_ifname, name)]
+    if not candidates:
+        return {}
+    return {"GLOO_SOCKET_IFNAME": candidates[0]}

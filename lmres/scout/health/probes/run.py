@@ -5,7 +5,6 @@ one blocks, it is skipped and the others continue.
 """
 
 import importlib
-import inspect
 import threading
 import time
 from collections.abc import Mapping, Sequence
@@ -31,7 +30,7 @@ def load_check_class(name: str) -> type[HealthCheck]:
         TypeError: If the module does not define exactly one check with this name, or the check has no advice.
     """
     module = importlib.import_module(f"lmres.scout.health.probes.checks.{name}")
-    subclasses = [cls for _, cls in inspect.getmembers(module, inspect.isclass) if HealthCheck in cls.__mro__]
+    subclasses = [cls for cls in vars(module).values() if HealthCheck in getattr(cls, "__mro__", ())]
     matches: list[type[HealthCheck]] = [cls for cls in subclasses if getattr(cls, "name", None) == name]
     if len(matches) != 1:
         raise TypeError(f"{module.__name__} must define exactly one HealthCheck subclass with name = {name!r}")

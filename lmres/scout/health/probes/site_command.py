@@ -78,25 +78,29 @@ class SiteCommand:
         with self._lock:
             self._stopped.set()
         self._idle.wait(bound_s)
-        for process in psutil.process_iter() if self._has_run else ():
+        if not self._has_run:
+            return
+
+        for process in psutil.process_iter():
             with contextlib.suppress(psutil.Error, OSError):
                 if process.environ().get(MARK) == self._mark:
                     process.kill()
 
     def _watch(self, process: subprocess.Popen[bytes]) -> tuple[int, str]:
         assert process.stdout is not None
-        output = process.stdout.fileno()
-        os.set_blocking(output, False)
+        output_fd = process.stdout.fileno()
+        os.set_blocking(output_fd, False)
         head = b""
-        end_s = time.monotonic() + self.timeout_s
+        deadline_s = time.monotonic() + self.timeout_s
         # The process is not reaped here: its pid and group must stay reserved until ``_end``.
         while os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:
             if self._stopped.wait(_POLL_S):
                 raise CannotRead(_AGENT_ENDS)
-            if time.monotonic() >= end_s:
-                raise CannotRead(f"the health command did not end within {self.timeout_s:g} s")
-            head = _read(output, head)
-        head = _read(output, head)
+            if time.monotonic() >= deadline_s:
+                raise CannotRead(f"the health command did not finish within {self.timeout_s:g} s")
+            head = _read(output_fd, head)
+
+        head = _read(output_fd, head)
         _end(process)
         code = process.returncode
         text = head.decode("utf-8", "replace")
@@ -119,12 +123,12 @@ def _end(process: subprocess.Popen[bytes]) -> None:
     """Kill the whole process tree. Does nothing the second time."""
     if process.returncode is not None:
         return
-    left: list[psutil.Process] = []
+    descendants: list[psutil.Process] = []
     with contextlib.suppress(psutil.Error):
-        left = psutil.Process(process.pid).children(recursive=True)
+        descendants = psutil.Process(process.pid).children(recursive=True)
     with contextlib.suppress(ProcessLookupError, PermissionError):
         os.killpg(process.pid, signal.SIGKILL)
-    for child in left:
+    for child in descendants:
         with contextlib.suppress(psutil.Error):
             child.kill()
     with contextlib.suppress(subprocess.TimeoutExpired):
