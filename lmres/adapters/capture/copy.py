@@ -45,6 +45,9 @@ MAX_MEMORIES = 8
 """Of so many memories the tensors are kept."""
 MAX_MASK_BYTES = 16 << 20
 """Larger masked parameters are not duplicated, since the program may need the memory."""
+MAX_VECTOR_BYTES = 64 << 10
+"""Biases and other vectors up to this size are compared completely in each copy on the host. Programs mask or clamp
+single elements of them through ``.data``, which a sample would miss."""
 UNTRACKED = "changed during the copy, in a way that torch does not track (such as '.data'), before the optimizer step"
 _Views: TypeAlias = dict[Place, tuple[object, list[torch.Tensor]]]
 
@@ -298,7 +301,9 @@ class PendingCopy:
         comparison with the copy would miss a change that has come before the thread."""
         if self._duties.full_check:
             return checksum.on_host([item.tensor for item, _ in self._here])
-        return [each.tolist() for each in self._sample]
+        parameters = (item.tensor for item, _ in self._here if item.parameter)
+        vectors = [tensor for tensor in parameters if tensor.dim() == 1 and tensor.nbytes <= MAX_VECTOR_BYTES]
+        return checksum.on_host(vectors), [sample.tolist() for sample in self._sample]
 
     def _copy_here(self) -> None:
         if self._duties.stores_shared:

@@ -137,6 +137,15 @@ def test_an_untracked_change_of_a_whole_parameter_is_found_in_any_copy(slot: Slo
     assert "not track" in pending.finish().torn
 
 
+def test_an_untracked_change_of_one_element_of_a_bias_is_found_in_any_copy() -> None:
+    model = nn.Linear(2, 1000)
+    slot = Slot(model)
+    assert not slot.start().finish().torn
+    pending = slot.start()
+    model.bias.data[-1] = -torch.inf
+    assert "not track" in pending.finish().torn
+
+
 def test_nan_values_do_not_count_as_changes(slot: Slot, held: threading.Event) -> None:
     slot.first().data[0, 0] = float("nan")
     held.set()
