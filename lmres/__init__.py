@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-TYPE_CHECKING = (
-    False  # a stand-in for typing's: every worker imports this module, and typing would take most of the time
-)
+# A stand-in for typing's: every worker imports this module, and typing would take most of the time.
+TYPE_CHECKING = False
 if TYPE_CHECKING:
     import os
     from collections.abc import Sequence
@@ -19,9 +18,9 @@ __all__ = ["__version__", "enable", "session"]
 
 def session() -> Session | None:
     """Return the session of this worker (see ``lmres.adapters.session``), or None if it has none."""
-    from lmres.adapters.session import session as running
+    from lmres.adapters.session import session as current_session
 
-    return running()
+    return current_session()
 
 
 def enable(
@@ -49,6 +48,6 @@ def enable(
         ValueError: An argument cannot be used.
         ConfigError: The states in the directory do not fit the program.
     """
-    from lmres.adapters.enabled.session import enable as start
+    from lmres.adapters.enabled.session import enable as start_session
 
-    return start(model, optimizer, directory)
+    return start_session(model, optimizer, directory)

@@ -36,6 +36,7 @@ def make_handler(parameters: RendezvousParameters) -> LmresHandler:
         local_addr=parameters.local_addr,
         config=parameters.config,
     )
+
     policy = None
     notes: list[str] = []
     if options.policy_path is not None:
@@ -43,17 +44,20 @@ def make_handler(parameters: RendezvousParameters) -> LmresHandler:
         problem = unavailable(policy)
         if problem is not None:
             raise ConfigError(f"{options.policy_path}: {problem}")
+
     setup_logging(policy.observe.log_level if policy is not None else "info")
     for note in notes:
         log.warning("policy %s: %s", options.policy_path, note)
     if POLL_KEY in parameters.config:
-        log.warning("%s has no counterpart: the store wakes the agents when something changes", POLL_KEY)
-    is_file = str(parameters.config.get("store_type")).lower() == "file" and options.endpoint != parameters.endpoint
-    if is_file and options.max_nodes > 1:
+        log.warning("ignoring %s: agents do not poll, the store notifies them of changes", POLL_KEY)
+    store_type = str(parameters.config.get("store_type")).lower()
+    is_file_store = store_type == "file" and options.endpoint != parameters.endpoint
+    if is_file_store and options.max_nodes > 1:
         log.warning(
-            "store_type=file joins only the agents of this host: those of another host would train apart, into the "
-            "same directory. For several hosts, give store_type=tcp and --rdzv-endpoint=HOST:PORT"
+            "store_type=file connects only the agents of this host; agents on other hosts would train separately and "
+            "write to the same directory. For several hosts, use store_type=tcp and --rdzv-endpoint=HOST:PORT"
         )
+
     extensions = Extensions(start_metrics=partial(_start_metrics, options, policy or Policy()))
     if policy is not None:
         warn_of_idle_settings(policy)
@@ -92,13 +96,13 @@ _NOT_IN_QUORUM = ("workers.resume: mine 'exact'",)  # no replica trains the batc
 
 def warn_of_idle_settings(policy: Policy) -> None:
     """Log a warning about settings that have no effect in this version."""
-    mine = policy_to_dict(policy)
-    default = policy_to_dict(Policy())
-    changed = diff_policies(mine, default)
-    of_other_mode = _NOT_IN_QUORUM if policy.mode == "quorum" else ("quorum.",)
-    idle = [line for line in changed if line.startswith(of_other_mode)]
+    differences = diff_policies(policy_to_dict(policy), policy_to_dict(Policy()), ("mine", "default"))
+    unused_prefixes = _NOT_IN_QUORUM if policy.mode == "quorum" else ("quorum.",)
+    unused_fields = [line.split(":")[0] for line in differences if line.startswith(unused_prefixes)]
     if policy.workers.preload and not policy.workers.warm:
-        idle.append("workers.preload")
-    if idle:
-        names = ", ".join(line.split(":")[0] for line in idle)
-        log.warning("these settings of the policy have no effect in this version: %s", names)
+        unused_fields.append("workers.preload")
+    if unused_fields:
+        log.warning(
+            "these settings of the policy have no effect with its values of mode and workers.warm: %s",
+            ", ".join(unused_fields),
+        )

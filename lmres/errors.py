@@ -20,26 +20,26 @@ class ExitCode(IntEnum):
 
 
 AGENT_EXITS = {
-    ExitCode.SUCCEEDED: ("the training has reached its end (standbys too)", "nothing"),
+    ExitCode.SUCCEEDED: ("training completed; standbys exit with this code too", "nothing"),
     ExitCode.TRAINING_FAILED: (
-        "training failed, or was ended by `lmres stop` or a signal, as with plain torchrun",
+        "training failed, or was stopped by `lmres stop` or a signal, as with plain torchrun",
         "read the last message of the agent",
     ),
     ExitCode.BAD_CONFIGURATION: (
-        "bad configuration, a version of torch that does not fit, or files under this id that the job cannot use",
-        "correct what the message names",
+        "bad configuration, an unsupported torch version, or checkpoints under this run id that the job cannot use",
+        "fix the problem that the error message names",
     ),
     ExitCode.QUARANTINED: (
         "this node was quarantined, and the policy says `quarantined: exit`; or a worker cannot be killed",
         "check the host; the run continues without it",
     ),
     ExitCode.INFRASTRUCTURE_LOST: (
-        "infrastructure is lost or about to end: the store, the network, a server that the program uses,"
-        " the durable directory, a host that no other"
-        " replaced, in quorum mode rank 0 at the end; or `lmres` itself failed, also in a resume",
+        "infrastructure failed or is being preempted: the store, the network, a server that the program uses,"
+        " the checkpoint directory, a host without a replacement, or in quorum mode rank 0 at the end of training;"
+        " or `lmres` itself failed, for example during a resume",
         "start the same command again on all hosts (requeue the job)",
     ),
-    ExitCode.NO_PROGRESS: ("no progress: the program itself fails", "correct the program first; do not requeue"),
+    ExitCode.NO_PROGRESS: ("no progress: the program itself keeps failing", "fix the program first; do not requeue"),
 }
 """What each code of an agent means, and what to do. ``lmres explain`` and the manual show it."""
 

@@ -45,37 +45,55 @@ class Bench:
     def measure(self, fault: str, generation: int) -> TimedRecovery:
         """Cause the fault in this generation, and return the times of the recovery, as far as this host sees them."""
         cluster = self.cluster
-
-        def is_in_place(node: Node) -> bool:
-            is_active = node in cluster.active(generation).values()
-            return bool(
-                node.events("training_resumed", generation=generation) if is_active else node.events("agent_parked")
-            )
-
-        self._wait("training, or the standby role of this node", lambda: all(map(is_in_place, cluster.living())))
-        with contextlib.suppress(ClusterError):
-            self._wait("warm workers", lambda: cluster.is_warm(generation), WARM_S)
-        time.sleep(QUIET_S)
-        victim = cluster.active(generation).get(int(cluster.nnodes.split(":")[0]) - 1)
-        fault_s = None
-        if victim is not None and fault == "worker":
-            fault_s = time.time()
-            os.kill(victim.worker_pids(generation)[0], signal.SIGKILL)
-        elif victim is not None:
-            fault_s = victim.kill_node()
-            victim.wait_exit(10)
+        self._wait_until_steady(generation)
+        fault_s = self._inject(fault, generation)
         result: TimedRecovery = {"planted_here": fault_s is not None, "step_s": None, "agents": []}
         if not cluster.living():
             return result
-        self._wait(f"the recovery from the killed {fault}", lambda: self._has_recovered(generation + 1))
-        steps = [e["time"] for n in cluster.living() for e in n.events("training_resumed", generation=generation + 1)]
-        if fault_s is not None and steps:
-            result["step_s"] = round(min(steps) - fault_s, 3)
-        for slot, node in cluster.active(generation + 1).items():
-            for event in node.events("recovery_completed", generation=generation + 1):
-                row = {"slot": slot, "node_id": event["node_id"], "cause": event["cause"]}
-                result["agents"].append({**row, **{p: event.get(p) for p in PHASES}})
+
+        next_generation = generation + 1
+        self._wait(f"the recovery from the killed {fault}", lambda: self._has_recovered(next_generation))
+        resume_times = []
+        for node in cluster.living():
+            resume_times += [event["time"] for event in node.events("training_resumed", generation=next_generation)]
+        if fault_s is not None and resume_times:
+            result["step_s"] = round(min(resume_times) - fault_s, 3)
+
+        for slot, node in cluster.active(next_generation).items():
+            for event in node.events("recovery_completed", generation=next_generation):
+                durations = {phase: event.get(phase) for phase in PHASES}
+                row = {"slot": slot, "node_id": event["node_id"], "cause": event["cause"], **durations}
+                result["agents"].append(row)
         return result
+
+    def _wait_until_steady(self, generation: int) -> None:
+        """Wait until each local node trains or is parked, and give it time to start its warm workers."""
+        cluster = self.cluster
+
+        def is_ready(node: Node) -> bool:
+            if node in cluster.active(generation).values():
+                return bool(node.events("training_resumed", generation=generation))
+            return bool(node.events("agent_parked"))
+
+        self._wait("each node to start training or become a standby", lambda: all(map(is_ready, cluster.living())))
+        with contextlib.suppress(ClusterError):
+            self._wait("warm workers", lambda: cluster.is_warm(generation), WARM_S)
+        time.sleep(QUIET_S)
+
+    def _inject(self, fault: str, generation: int) -> float | None:
+        """Kill a worker or the node of the last slot. Return the Unix time, or None if the slot is on another host."""
+        min_nodes = int(self.cluster.nnodes.split(":")[0])
+        victim = self.cluster.active(generation).get(min_nodes - 1)
+        if victim is None:
+            return None
+
+        if fault == "worker":
+            fault_s = time.time()
+            os.kill(victim.worker_pids(generation)[0], signal.SIGKILL)
+        else:
+            fault_s = victim.kill_node()
+            victim.wait_exit(10)
+        return fault_s
 
     def stop(self, generation: int) -> None:
         """End the run if slot 0 is on this host. Else wait for the end."""
@@ -89,12 +107,13 @@ class Bench:
     def _wait(self, what: str, condition: Callable[[], T | None], longest_s: float = 1e9) -> T:
         """Wait, but not for agents that have all ended."""
 
-        def checked() -> T | None:
+        def check() -> T | None:
             if not self.cluster.living():
-                raise ClusterError(f"all agents have ended; waited for: {what}\n{ends_of_logs(self.cluster.folder)}")
+                raise ClusterError(f"all agents exited while waiting for {what}\n{ends_of_logs(self.cluster.folder)}")
             return condition()
 
-        return wait_until(what, checked, max(0.1, min(longest_s, self.end_s - time.monotonic())))
+        remaining_s = self.end_s - time.monotonic()
+        return wait_until(what, check, max(0.1, min(longest_s, remaining_s)))
 
     def _has_recovered(self, generation: int) -> bool:
         """Return whether all agents here have seen the plan, and the active ones have recovered."""
@@ -102,9 +121,10 @@ class Bench:
             plans = node.events("plan_committed", to_generation=generation)
             if not plans:
                 return False
-            if plans[0]["action"] == "stop":
-                raise ClusterError(f"the run ended instead of recovering: {plans[0]['reason']}")
-            is_active = plans[0]["node_id"] in plans[0]["active"].values()
+            plan = plans[0]
+            if plan["action"] == "stop":
+                raise ClusterError(f"the run ended instead of recovering: {plan['reason']}")
+            is_active = plan["node_id"] in plan["active"].values()
             if is_active and not node.events("recovery_completed", generation=generation):
                 return False
         return True

@@ -46,15 +46,16 @@ SUDDEN = frozenset(
 """Kinds of real faults that stop a server at once. Others are seen by a health check first."""
 PLANNED = frozenset({"Change", "Test", "Training Task Troubleshooting"})
 """Kinds for which an operator takes the server out."""
+_DEFAULT_RANDOM_KINDS = tuple(name for name, kind in KINDS.items() if kind.weight)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterSize(Section):
     """How many agents run on this host, and how many workers each of them has."""
 
-    active: Few = setting(2, "Agents that train.")
-    standbys: Annotated[int, Meta(ge=0, le=64)] = setting(1, "Agents that wait for a slot.")
-    workers: Few = setting(1, "Workers of each agent.")
+    active: Few = setting(2, "Number of agents that train.")
+    standbys: Annotated[int, Meta(ge=0, le=64)] = setting(1, "Number of standby agents.")
+    workers: Few = setting(1, "Number of workers per agent.")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -62,8 +63,8 @@ class FaultLine(Section):
     """One fault, or several at once."""
 
     what: Line | tuple[Line, ...]
-    step: Count | None = setting(None, "Not before this step of the training.")
-    at_s: Seconds | None = setting(None, "Not before so many seconds after the first step.")
+    step: Count | None = setting(None, "Earliest training step at which the fault is injected.")
+    at_s: Seconds | None = setting(None, "Earliest time of the fault, in seconds after the first step.")
 
     @property
     def kinds(self) -> tuple[str, ...]:
@@ -80,7 +81,7 @@ class RandomFaults(Section):
     """Random faults. A tenth of them are two at once, and a fifth do not wait until the run has recovered."""
 
     every_s: Annotated[float, Meta(ge=1, le=3600)] | None = setting(None, "Seconds between two faults, on average.")
-    what: tuple[Line, ...] = setting(tuple(k for k, v in KINDS.items() if v.weight), "Kinds of faults.")
+    what: tuple[Line, ...] = setting(_DEFAULT_RANDOM_KINDS, "Kinds of faults to choose from.")
 
     def problems(self) -> Iterator[tuple[str, str]]:
         yield from _unknown("what", self.what)
@@ -94,54 +95,70 @@ class Campaign(Section):
     cluster: ClusterSize = ClusterSize()
     program: tuple[Line, ...] = setting((), "Your script and its arguments, as for torchrun; empty: built-in program.")
     policy: Policy = Policy()
-    seed: Count = setting(1, "Chooses the nodes that are hit, and random faults.")
+    seed: Count = setting(1, "Random seed for the choice of target nodes and of random faults.")
     faults: tuple[FaultLine, ...] = ()
     random: RandomFaults = RandomFaults()
     replay: bool = setting(False, "Replay a trace of real faults.")
-    minutes: Annotated[float, Meta(gt=0, le=100_000)] = setting(30.0, "How long random or replayed faults are caused.")
+    minutes: Annotated[float, Meta(gt=0, le=100_000)] = setting(30.0, "How long to inject random or replayed faults.")
 
     @property
     def kinds(self) -> frozenset[str]:
         """Return the kinds of faults that the file names. A replay needs nothing of the run."""
-        listed = {kind for line in self.faults for kind in line.kinds}
-        return frozenset(listed | (set(self.random.what) if self.random.every_s else set()))
+        kinds = {kind for line in self.faults for kind in line.kinds}
+        if self.random.every_s:
+            kinds.update(self.random.what)
+        return frozenset(kinds)
 
     def problems(self) -> Iterator[tuple[str, str]]:
         sources = [bool(self.faults), self.random.every_s is not None, self.replay]
-        if sum(sources) != 1:
+        if sources.count(True) != 1:
             yield "faults", "allowed: exactly one of faults, random (with every_s) and replay: true"
-        inside = sorted(kind for kind in self.kinds if KINDS[kind].inside)
-        if self.program and inside:
-            yield "program", f"only the built-in program can cause {', '.join(inside)}; remove these faults or program"
+
+        in_program_kinds = sorted(kind for kind in self.kinds if KINDS[kind].inside)
+        if self.program and in_program_kinds:
+            names = ", ".join(in_program_kinds)
+            yield "program", f"only the built-in program can cause {names}; remove these faults or the program field"
         if "kill_standby" in self.kinds and not self.cluster.standbys:
             yield "cluster", "kill_standby needs standbys: 1 or more"
-        hangs = sorted(kind for kind in self.kinds if KINDS[kind].expected in ("hang", "collective_desync"))
+
+        yield from self._policy_problems()
+        if self.policy.mode == "quorum":
+            yield from self._quorum_problems()
+
+    def _kinds_reported_as(self, *failure_classes: str) -> list[str]:
+        return sorted(kind for kind in self.kinds if KINDS[kind].expected in failure_classes)
+
+    def _policy_problems(self) -> Iterator[tuple[str, str]]:
+        hangs = self._kinds_reported_as("hang", "collective_desync")
         if hangs and self.policy.detection.hang_timeout_s == AUTO:
-            why = "found auto, which waits for a minute or more"
-            yield "policy.detection.hang_timeout_s", f"{why}; allowed with {hangs[0]}: seconds, such as 5"
+            problem = "found auto, which waits for a minute or more"
+            yield "policy.detection.hang_timeout_s", f"{problem}; allowed with {hangs[0]}: seconds, such as 5"
         if "wrong_layer" in self.kinds and self.policy.checkpoint.interval_steps == AUTO:
-            why = "found auto, with which a busy host computes layers again only after minutes"
-            yield "policy.checkpoint.interval_steps", f"{why}; allowed with wrong_layer: a number, such as 4"
+            problem = "found auto, which can delay the corruption check by minutes on a busy host"
+            yield "policy.checkpoint.interval_steps", f"{problem}; allowed with wrong_layer: a number, such as 4"
         if "nan" in self.kinds and self.policy.recovery.on_nonfinite == "report":
-            yield (
-                "policy.recovery.on_nonfinite",
-                "found report, which trains on with NaN; allowed with nan: auto, retry, skip",
-            )
-        if self.policy.mode != "quorum":
-            return
+            problem = "found report, which continues training after a NaN"
+            yield "policy.recovery.on_nonfinite", f"{problem}; allowed with nan: auto, retry, skip"
+
+    def _quorum_problems(self) -> Iterator[tuple[str, str]]:
         quorum = self.policy.quorum
-        active = self.cluster.active
         if quorum.world != "fixed":
-            yield "policy.quorum.world", f"found {quorum.world}; allowed in a drill, which follows each slot: fixed"
+            yield "policy.quorum.world", f"found {quorum.world}; allowed in a drill: fixed"
         if quorum.algorithm != "ddp" and not self.program:
-            why = f"found {quorum.algorithm}, whose replicas differ between two averages"
-            yield "policy.quorum.algorithm", f"{why}; use ddp, or a campaign with a program of your own"
-        voted = sorted(k for k in self.kinds if KINDS[k].expected in ("silent_corruption", "collective_desync"))
-        least = max(LEAST_VOTERS if voted else 2, quorum.min_replicas)
-        if active % quorum.replica_nodes or active < least * quorum.replica_nodes:
-            allowed = f"{least} or more whole replicas of quorum.replica_nodes: {quorum.replica_nodes}"
-            why = f", because {voted[0]} is found by a majority" if voted else ""
-            yield "cluster.active", f"found {active}; allowed: {allowed}{why}; set it in a campaign of your own"
+            problem = f"found {quorum.algorithm}, whose replicas differ between synchronizations and cannot be compared"
+            yield "policy.quorum.algorithm", f"{problem}; use ddp, or a campaign with a program of your own"
+
+        voted_kinds = self._kinds_reported_as("silent_corruption", "collective_desync")
+        if voted_kinds:
+            min_replicas = max(LEAST_VOTERS, quorum.min_replicas)
+            reason = f", because {voted_kinds[0]} is found by a majority vote"
+        else:
+            min_replicas = max(2, quorum.min_replicas)
+            reason = ""
+        active = self.cluster.active
+        if active % quorum.replica_nodes or active < min_replicas * quorum.replica_nodes:
+            allowed = f"{min_replicas} or more whole replicas of quorum.replica_nodes: {quorum.replica_nodes}"
+            yield "cluster.active", f"found {active}; allowed: {allowed}{reason}; set it in a campaign of your own"
 
 
 def _unknown(field: str, kinds: tuple[str, ...]) -> Iterator[tuple[str, str]]:
@@ -194,10 +211,11 @@ def due_faults(campaign: Campaign, trace: Sequence[TracedFault]) -> Iterator[Due
 
 
 def random_faults(wanted: RandomFaults, every_s: float, chance: Random) -> Iterator[Due]:
+    weights = [max(1, KINDS[kind].weight) for kind in wanted.what]
     while True:
         count = 2 if chance.random() < TWO_AT_ONCE else 1
         yield Due(
-            kinds=tuple(chance.choices(wanted.what, [max(1, KINDS[kind].weight) for kind in wanted.what], k=count)),
+            kinds=tuple(chance.choices(wanted.what, weights, k=count)),
             gap_s=min(4 * every_s, chance.expovariate(1 / every_s)),
             after="nothing" if chance.random() < EARLY else "recovered",
             back_s=chance.uniform(*RANDOM_BACK_S),
@@ -210,17 +228,18 @@ def replayed(trace: Sequence[TracedFault], seconds: float, standbys: int) -> lis
     There are fewer nodes here than servers in the trace. A fault is left out if every standby would already be in use,
     or if it comes too soon after the one before.
     """
-    scale = seconds / length_days(trace)
-    found: list[Due] = []
-    out_until: list[float] = []
+    seconds_per_day = seconds / length_days(trace)
+    schedule: list[Due] = []
+    repair_times: list[float] = []
     for outage in trace:
-        at_s = outage.start_days * scale
-        end_s = min(outage.end_days * scale, seconds)
-        out_until = [each for each in out_until if each > at_s]
-        if len(out_until) < standbys and (not found or at_s >= found[-1].at_s + LEAST_GAP_S):
-            out_until.append(end_s)
-            found.append(Due(kinds=(replayed_kind(outage.kind),), at_s=at_s, after="recovered", back_s=end_s - at_s))
-    return found
+        at_s = outage.start_days * seconds_per_day
+        end_s = min(outage.end_days * seconds_per_day, seconds)
+        repair_times = [repair_s for repair_s in repair_times if repair_s > at_s]
+        is_spaced_out = not schedule or at_s >= schedule[-1].at_s + LEAST_GAP_S
+        if len(repair_times) < standbys and is_spaced_out:
+            repair_times.append(end_s)
+            schedule.append(Due(kinds=(replayed_kind(outage.kind),), at_s=at_s, after="recovered", back_s=end_s - at_s))
+    return schedule
 
 
 def replayed_kind(kind: str) -> str:

@@ -61,13 +61,13 @@ class AgentProcess(Protocol):
 
 def wait_until(what: str, condition: Callable[[], T | None], timeout_s: float = BOUND_S) -> T:
     """Wait for the condition's first true value and return it. Raises ClusterError, which names ``what``."""
-    end = time.monotonic() + timeout_s
+    deadline_s = time.monotonic() + timeout_s
     while True:
         value = condition()
         if value:
             return value
-        if time.monotonic() > end:
-            raise ClusterError(f"waited {timeout_s:.0f} s for: {what}")
+        if time.monotonic() > deadline_s:
+            raise ClusterError(f"timed out: waited {timeout_s:.0f} s for: {what}")
         time.sleep(POLL_S)
 
 
@@ -76,13 +76,13 @@ def exit_on_signals() -> None:
     command."""
     signals = (signal.SIGTERM, signal.SIGHUP, signal.SIGINT)
 
-    def leave(number: int, _frame: object) -> None:
-        for each in signals:  # a second signal must not interrupt the cleanup
-            signal.signal(each, signal.SIG_IGN)
+    def raise_exit(number: int, _frame: object) -> None:
+        for signum in signals:  # a second signal must not interrupt the cleanup
+            signal.signal(signum, signal.SIG_IGN)
         raise SystemExit(128 + number)
 
-    for each in signals:
-        signal.signal(each, leave)
+    for signum in signals:
+        signal.signal(signum, raise_exit)
 
 
 class GrowingFile(Generic[T]):
@@ -116,9 +116,9 @@ class GrowingFile(Generic[T]):
         with path.open("rb") as file:
             file.seek(self._read_bytes)
             data = file.read()
-        whole = data[: data.rfind(b"\n") + 1]
-        self._read_bytes += len(whole)
-        return list(map(self._parse, whole.decode(errors="replace").splitlines()))
+        complete_lines = data[: data.rfind(b"\n") + 1]
+        self._read_bytes += len(complete_lines)
+        return list(map(self._parse, complete_lines.decode(errors="replace").splitlines()))
 
 
 @dataclass
@@ -154,32 +154,36 @@ class Node:
 
     def events(self, name: str | None = None, **match: object) -> list[EventFields]:
         """Return the events of this agent with this name and these fields, in order."""
-        named = (e for e in self._events.lines() if name is None or e["event"] == name)
-        return [e for e in named if all(e.get(k) == v for k, v in match.items())]
+        events = self._events.lines()
+        if name is not None:
+            events = [event for event in events if event["event"] == name]
+        return [event for event in events if all(event.get(key) == value for key, value in match.items())]
 
     def wait_event(self, name: str, timeout_s: float = BOUND_S, **match: object) -> EventFields:
         """Wait for the first such event. Raises ClusterError with the end of all logs if there is none in time, or if
         the agent has ended."""
 
-        def found() -> EventFields | None:
-            code = self.process.poll()  # before the events are read: it may end just after the event
-            hits = self.events(name, **match)
-            if code is not None and not hits:
-                raise ClusterError(f"{self.name} ended with {code}, without the event {name} {match or ''}")
-            return hits[0] if hits else None
+        def first_match() -> EventFields | None:
+            exit_code = self.process.poll()  # before the events are read: it may end just after the event
+            events = self.events(name, **match)
+            if events:
+                return events[0]
+            if exit_code is not None:
+                raise ClusterError(f"{self.name} exited with code {exit_code}, without the event {name} {match or ''}")
+            return None
 
         try:
-            return wait_until(f"event {name} {match or ''} of {self.name}", found, timeout_s)
+            return wait_until(f"event {name} {match or ''} of {self.name}", first_match, timeout_s)
         except ClusterError as error:
             # What it waits for may have been prevented at another node.
             raise ClusterError(f"{error}\n{ends_of_logs(self.folder.parent)}") from None
 
     def wait_step(self, step: int, timeout_s: float = BOUND_S) -> None:
         """Wait until a worker of this node has printed a line that begins with this step."""
-        words = f"step {step}"
+        prefix = f"step {step}"
         wait_until(
-            f"{words} of {self.name}",
-            lambda: any(line == words or line.startswith(f"{words} ") for line in self.log_lines()),
+            f"{prefix} of {self.name}",
+            lambda: any(line == prefix or line.startswith(f"{prefix} ") for line in self.log_lines()),
             timeout_s,
         )
 
@@ -191,13 +195,14 @@ class Node:
         try:
             return self.process.wait(timeout_s)
         except subprocess.TimeoutExpired:
-            raise ClusterError(f"{self.name} did not end in {timeout_s} s\n{ends_of_logs(self.folder)}") from None
+            raise ClusterError(f"{self.name} did not exit within {timeout_s} s\n{ends_of_logs(self.folder)}") from None
 
     def store_pid(self) -> int | None:
         """Return the store's process if this agent has started one. Its log names it."""
         for line in self.log_lines():
             if "hosts the store at" in line:
-                return int(line.rsplit("(pid ", 1)[1].partition(")")[0])
+                after_marker = line.rsplit("(pid ", 1)[1]
+                return int(after_marker.partition(")")[0])
         return None
 
     def kill(self) -> None:
@@ -209,14 +214,15 @@ class Node:
 
         The store lives on, as if it was on another host.
         """
-        victims = [self.process.pid, *(c.pid for c in psutil.Process(self.process.pid).children(recursive=True))]
-        store = self.store_pid()
-        when = time.time()
+        descendants = psutil.Process(self.process.pid).children(recursive=True)
+        victims = [self.process.pid, *(process.pid for process in descendants)]
+        store_pid = self.store_pid()
+        killed_at_s = time.time()
         for pid in victims:
-            if pid != store:
+            if pid != store_pid:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
-        return when
+        return killed_at_s
 
     def signal(self, number: int) -> None:
         os.kill(self.process.pid, number)
@@ -225,7 +231,7 @@ class Node:
 def ends_of_logs(folder: Path) -> str:
     """Return the end of each log in the folder of a node or of a run. Deeper folders come and go while it runs."""
     logs = sorted([*folder.glob("log.txt"), *folder.glob("*/log.txt")])
-    return "\n".join(f"--- {p.parent.name}:\n{p.read_text(errors='replace')[-_LAST_CHARS:]}" for p in logs)
+    return "\n".join(f"--- {path.parent.name}:\n{path.read_text(errors='replace')[-_LAST_CHARS:]}" for path in logs)
 
 
 @dataclass
@@ -287,10 +293,10 @@ class Cluster:
             "--rdzv-backend": "lm_resiliency",
             "--rdzv-endpoint": self.endpoint,
             "--rdzv-id": self.run_id,
-            "--rdzv-conf": ",".join(f"{k}={v}" for k, v in options.items() if v is not None),
+            "--rdzv-conf": ",".join(f"{key}={value}" for key, value in options.items() if value is not None),
             **(args or {}),
         }
-        return [*(f"{k}={v}" for k, v in flags.items()), *self.program]
+        return [*(f"{key}={value}" for key, value in flags.items()), *self.program]
 
     def start(
         self,
@@ -302,25 +308,30 @@ class Cluster:
         prefix: Sequence[str] = (),
     ) -> Node:
         """Start an agent, after ``prefix``. A name may be used again, for an agent that comes back."""
-        count = sum(n == name or n.startswith(f"{name}#") for n in self.nodes)
-        key = name if count == 0 else f"{name}#{count}"
+        earlier_starts = [key for key in self.nodes if key == name or key.startswith(f"{name}#")]
+        key = name
+        if earlier_starts:
+            key = f"{name}#{len(earlier_starts)}"
         conf = {"state_dir": str(self.folder / key / "state"), **(conf or {})}
-        return self.run(key, [*prefix, self.python, *TORCHRUN, *self.arguments(name, conf, args)], env, name=name)
+        command = [*prefix, self.python, *TORCHRUN, *self.arguments(name, conf, args)]
+        return self.run(key, command, env, name=name)
 
     def run(self, key: str, command: list[str], env: Mapping[str, str] | None = None, *, name: str = "") -> Node:
         """Start any command as a node of this run."""
         folder = self.folder / key
         folder.mkdir(exist_ok=True)
+
         # The caller may itself run under torchrun, or have its variables set.
-        kept = {k: v for k, v in os.environ.items() if not k.startswith(("PET_", "TORCHELASTIC_"))}
-        own = {"OMP_NUM_THREADS": "1", "LMRES_SET_ASIDE_IN": str(self.folder)}
-        full = {**kept, **own, **self.env, **(env or {}), MARK: self.mark}
+        inherited_env = {k: v for k, v in os.environ.items() if not k.startswith(("PET_", "TORCHELASTIC_"))}
+        default_env = {"OMP_NUM_THREADS": "1", "LMRES_SET_ASIDE_IN": str(self.folder)}
+        node_env = {**inherited_env, **default_env, **self.env, **(env or {}), MARK: self.mark}
         if self.own_tmp:
-            temporary = self.folder / "tmp"
-            temporary.mkdir(exist_ok=True)
-            full["TMPDIR"] = str(temporary)
+            tmp_dir = self.folder / "tmp"
+            tmp_dir.mkdir(exist_ok=True)
+            node_env["TMPDIR"] = str(tmp_dir)
+
         with (folder / "log.txt").open("wb") as log:
-            process = self.spawn(command, full, log.fileno())
+            process = self.spawn(command, node_env, log.fileno())
         self.nodes[key] = Node(name=name or key, folder=folder, process=process)
         return self.nodes[key]
 
@@ -333,14 +344,14 @@ class Cluster:
     def form(self, *names: str) -> list[Node]:
         """Start these agents, and wait until the first MIN of them run generation 1 and the rest are parked."""
         nodes = []
-        active = int(self.nnodes.split(":")[0])
+        num_active = int(self.nnodes.split(":")[0])
         for number, name in enumerate(names, 1):
             nodes.append(self.start(name))
-            if number < len(names) or len(names) > active:
+            if number < len(names) or len(names) > num_active:
                 nodes[-1].wait_event("agent_joined")
-        for node in nodes[:active]:
+        for node in nodes[:num_active]:
             node.wait_event("generation_started", generation=1)
-        for node in nodes[active:]:
+        for node in nodes[num_active:]:
             node.wait_event("agent_parked")
         return nodes
 
@@ -348,16 +359,19 @@ class Cluster:
 
     def all_events(self, name: str, **match: object) -> list[EventFields]:
         """Return the events of all nodes, by time."""
-        found = [e for n in self.nodes.values() for e in n.events(name, **match)]
-        return sorted(found, key=lambda e: float(e["time"]))
+        events = [event for node in self.nodes.values() for event in node.events(name, **match)]
+        return sorted(events, key=lambda event: float(event["time"]))
 
     def living(self) -> list[Node]:
-        return [n for n in self.nodes.values() if n.is_alive]
+        return [node for node in self.nodes.values() if node.is_alive]
 
     def active(self, generation: int) -> dict[int, Node]:
         """Return the living nodes that have started workers in this generation, by slot."""
-        started = [(e["slot"], n) for n in self.living() for e in n.events("generation_started", generation=generation)]
-        return dict(sorted(started, key=lambda pair: int(pair[0])))
+        nodes_by_slot = {}
+        for node in self.living():
+            for event in node.events("generation_started", generation=generation):
+                nodes_by_slot[event["slot"]] = node
+        return dict(sorted(nodes_by_slot.items()))
 
     def is_warm(self, generation: int) -> bool:
         """Return whether all living agents have warm workers for the next start. They need some seconds for it."""
@@ -367,25 +381,25 @@ class Cluster:
 
     def processes(self) -> list[psutil.Process]:
         """Return the living processes with this run's mark."""
-        found = []
+        processes = []
         for process in psutil.process_iter():
             with contextlib.suppress(psutil.Error):
                 if process.environ().get(MARK) == self.mark and process.status() != psutil.STATUS_ZOMBIE:
-                    found.append(process)
-        return found
+                    processes.append(process)
+        return processes
 
     def close(self) -> None:
         """Kill every process that this run started. Takes a limited time."""
         for node in self.living():
             node.kill()
         for _ in range(5):  # a process may start another one before it is killed
-            left = self.processes()
-            for process in left:
+            remaining = self.processes()
+            for process in remaining:
                 with contextlib.suppress(psutil.Error):
                     process.kill()
             for node in self.nodes.values():
                 with contextlib.suppress(subprocess.TimeoutExpired):
                     node.process.wait(10)
-            if not left:
+            if not remaining:
                 break
         shutil.rmtree(self.folder / "tmp", ignore_errors=True)

@@ -60,14 +60,18 @@ class DrillResult:
 def policy_of(campaign: Campaign, folder: Path) -> Policy:
     """Return the campaign's policy, with a health command that the drill can make fail, and without a webhook. A
     relative directory for checkpoints lies in the drill's folder."""
-    detection = campaign.policy.detection
     checkpoint = campaign.policy.checkpoint
-    if (directory := checkpoint.durable.directory) is not None and "://" not in directory and directory[0] != "~":
+    directory = checkpoint.durable.directory
+    if directory is not None and "://" not in directory and not directory.startswith("~"):
         checkpoint = replace(checkpoint, durable=replace(checkpoint.durable, directory=str(folder / directory)))
-    sick = f"{shlex.quote(str(folder))}/unhealthy-$LMRES_NODE_ID"
-    command = f"if test -e {sick}; then cat {sick}; exit 1; fi"
-    own = detection.health.command
-    health = replace(detection.health, command=command if own is None else f"{command}; {own}")
+
+    detection = campaign.policy.detection
+    marker_file = f"{shlex.quote(str(folder))}/unhealthy-$LMRES_NODE_ID"
+    command = f"if test -e {marker_file}; then cat {marker_file}; exit 1; fi"
+    if detection.health.command is not None:
+        command = f"{command}; {detection.health.command}"
+    health = replace(detection.health, command=command)
+
     observe = replace(campaign.policy.observe, webhook=None)  # planted faults must not alarm a person on call
     return replace(campaign.policy, checkpoint=checkpoint, detection=replace(detection, health=health), observe=observe)
 
@@ -78,12 +82,16 @@ def rules_of(campaign: Campaign) -> Rules:
     reactions = {"straggler": detection.straggler.action, "silent_corruption": detection.corruption.action}
     if ranks < LEAST_VOTERS:  # it is not known which of the two is slow
         reactions["straggler"] = "report"
-    hang_s = detection.hang_timeout_s
+
+    hang_s = 0 if detection.hang_timeout_s == AUTO else detection.hang_timeout_s
+    replica_nodes = None
+    if campaign.policy.mode == "quorum":
+        replica_nodes = campaign.policy.quorum.replica_nodes
     return Rules(
         ranks=ranks,
         only_reported=frozenset(name for name, reaction in reactions.items() if reaction == "report"),
-        patience_s=5 + max(campaign.policy.heartbeat.timeout_s, 0 if hang_s == AUTO else hang_s),
-        replica_nodes=campaign.policy.quorum.replica_nodes if campaign.policy.mode == "quorum" else None,
+        patience_s=5 + max(campaign.policy.heartbeat.timeout_s, hang_s),
+        replica_nodes=replica_nodes,
     )
 
 
@@ -104,34 +112,41 @@ class Conductor:
         steps = self.nodes.steps
         limit_s = self.campaign.minutes * 60
         self._until("the first step", lambda: bool(steps), START_S)
-        began_s = time.monotonic()
-        for each in due:
-            is_listed = each.after == "complete"
-            self._wait_for(each, began_s)
-            if not is_listed and time.monotonic() - began_s > limit_s:
+
+        start_s = time.monotonic()
+        for scheduled in due:
+            is_listed = scheduled.after == "complete"
+            self._wait_for(scheduled, start_s)
+            if not is_listed and time.monotonic() - start_s > limit_s:
                 break
-            self._bursts += self._has_recovered
-            for kind in each.kinds:
-                planted = self.nodes.plant(kind, self._bursts, each.back_s)
-                if planted is None and is_listed:
-                    raise RunFailed(f"{kind}: no node is suitable; the run has not recovered from the faults before")
-                if planted is not None:
-                    self.planted.append(planted)
-                    if planted.rank is None:
-                        place = planted.node
-                    else:
-                        place = f"rank {planted.rank} on {planted.node}"
-                    self.say(f"{KINDS[kind].text}: {place}")
-                    self._has_recovered = False
+            if self._has_recovered:
+                self._bursts += 1
+            for kind in scheduled.kinds:
+                fault = self.nodes.plant(kind, self._bursts, scheduled.back_s)
+                if fault is not None:
+                    self._record_fault(fault)
+                elif is_listed:
+                    raise RunFailed(
+                        f"cannot inject {kind}: no node is suitable; the run has not recovered from earlier faults"
+                    )
         self._recover()
+
+    def _record_fault(self, fault: Planted) -> None:
+        self.planted.append(fault)
+        if fault.rank is None:
+            location = fault.node
+        else:
+            location = f"rank {fault.rank} on {fault.node}"
+        self.say(f"{KINDS[fault.kind].text}: {location}")
+        self._has_recovered = False
 
     def _wait_for(self, due: Due, began_s: float) -> None:
         if due.after != "nothing":
             self._recover()
         if due.after == "complete":
-            enough = max(self.nodes.steps[-1].number + STEPS_BETWEEN, due.step)
+            target_step = max(self.nodes.steps[-1].number + STEPS_BETWEEN, due.step)
             self._until("all nodes to be in use again", self.nodes.is_complete, COMPLETE_S, must=False)
-            self._until(f"step {enough}", lambda: self.nodes.steps[-1].number >= enough)
+            self._until(f"step {target_step}", lambda: self.nodes.steps[-1].number >= target_step)
         due_s = max(began_s + due.at_s, time.monotonic() + due.gap_s)
         self._until("the next fault", lambda: time.monotonic() >= due_s)
 
@@ -144,25 +159,28 @@ class Conductor:
 
     def _until(self, what: str, condition: Callable[[], bool], bound_s: float = math.inf, *, must: bool = True) -> None:
         """Look after the run until the condition holds. Raises RunFailed, with ``must`` also after ``bound_s``."""
-        end_s = time.monotonic() + bound_s
+        deadline_s = time.monotonic() + bound_s
         while True:
             if not self.nodes.tend(has_recovered=self._has_recovered):
-                raise RunFailed(f"the program ended before all faults were caused; waited for: {what}")
+                raise RunFailed(
+                    f"the program ended before all faults were injected, while the drill waited for {what}; "
+                    "let it train for more steps"
+                )
             if time.monotonic() >= self._looked_s + LOOK_S:
                 self.nodes.read()
                 if not self._has_recovered:
-                    newest = [fault for fault in self.planted if fault.burst == self._bursts]
-                    self._has_recovered = self.scores(newest)[0].recovered
+                    current_burst = [fault for fault in self.planted if fault.burst == self._bursts]
+                    self._has_recovered = self.scores(current_burst)[0].recovered
                 elif self.nodes.steps and time.time() - self.nodes.steps[-1].at_s > RECOVERY_S:
                     raise RunFailed(
-                        f"the program has made no step for {RECOVERY_S:.0f} s, although no fault was caused"
+                        f"the program completed no step for {RECOVERY_S:.0f} s, although no fault was injected"
                     )
                 if condition():
                     return
                 self._looked_s = time.monotonic()
-            if time.monotonic() > end_s:
+            if time.monotonic() > deadline_s:
                 if must:
-                    raise RunFailed(f"waited {bound_s:.0f} s for: {what}")
+                    raise RunFailed(f"timed out: waited {bound_s:.0f} s for: {what}")
                 return
             time.sleep(TICK_S)
 
@@ -175,21 +193,25 @@ class Conductor:
         self._until("all agents to join", nodes.all_joined, START_S)
         if not self.campaign.program:
             replace_text(cluster.folder / "last-step", "1")
-        expected = 0
+
+        expected_code = 0
         try:
-            patience_s = OWN_END_S if self.campaign.program else END_S
-            wait_until("the end of the program", lambda: not nodes.tend(has_recovered=True), patience_s)
+            timeout_s = OWN_END_S if self.campaign.program else END_S
+            wait_until("the end of the program", lambda: not nodes.tend(has_recovered=True), timeout_s)
         except RunFailed:
             raise
         except ClusterError:
             if not self.campaign.program:
                 raise
-            expected = 1
+            expected_code = 1
             stop_run(nodes.observer, "the drill is over", discard=True)
         wait_until("all agents to end", lambda: not cluster.living(), END_S)
+
         nodes.read()
-        codes = {name: code for name, code in nodes.exit_codes().items() if code != expected}
-        problems = [f"{name} ended with exit code {code}; expected: {expected}" for name, code in codes.items()]
+        wrong_codes = {name: code for name, code in nodes.exit_codes().items() if code != expected_code}
+        problems = [
+            f"{name} ended with exit code {code}; expected: {expected_code}" for name, code in wrong_codes.items()
+        ]
         with contextlib.suppress(ClusterError):
             wait_until("the helper processes to end", lambda: not cluster.processes(), LEFT_S)
         problems += [f"process {process.pid} was left behind" for process in cluster.processes()]
@@ -202,6 +224,16 @@ def digests(cluster: Cluster) -> set[str]:
     """Return the digests of the final state that the program has printed, as lines ``digest DIGEST``."""
     lines = (line for node in cluster.nodes.values() for line in node.log_lines())
     return {line.removeprefix("digest ") for line in lines if line.startswith("digest ")}
+
+
+def _run_without_faults(cluster: Cluster, ranks: int, last_step: int) -> set[str]:
+    """Run the cluster's program again under plain torchrun, and return the digests of its final state."""
+    folder = cluster.folder / "undisturbed"
+    env = {**cluster.env, "DRILL_FOLDER": str(folder), "DRILL_STEP_S": "0"}
+    with Cluster(folder, nnodes="1:1", nproc=ranks, program=cluster.program, env=env) as reference:
+        replace_text(folder / "last-step", str(last_step))  # for the built-in program
+        reference.start("alone", args=C10D).wait_exit(UNDISTURBED_S)
+        return digests(reference)
 
 
 def carry_out(campaign: Campaign, due: Iterable[Due], folder: Path, say: Callable[[str], None]) -> DrillResult:
@@ -220,37 +252,34 @@ def carry_out(campaign: Campaign, due: Iterable[Due], folder: Path, say: Callabl
         env={"DRILL_FOLDER": str(folder), "DRILL_STEP_S": str(STEP_S), "DRILL_MODE": campaign.policy.mode},
     )
     observer = Observer(RunAddress(cluster.endpoint, cluster.run_id))
-    chance = random.Random(campaign.seed)
-    nodes = DrillNodes(
-        cluster=cluster, observer=observer, prints_steps=not campaign.program, names=names, chance=chance
-    )
+    rng = random.Random(campaign.seed)
+    nodes = DrillNodes(cluster=cluster, observer=observer, prints_steps=not campaign.program, names=names, chance=rng)
     conductor = Conductor(campaign=campaign, nodes=nodes, say=say)
+
     digest = None
     problems = []
     with cluster, observer:
         try:
             nodes.start()
             conductor.run(due)
-            say("all faults were caused; waiting for the end of the program")
+            say("all faults were injected; waiting for the program to finish")
             problems = conductor.end()
             if campaign.policy.mode == "quorum":  # batches were left out, so no run without faults has this result
                 if not campaign.program:
                     digest = max(nodes.steps, key=lambda step: step.at_s).digest
                     problems += step_problems(nodes.steps, conductor.planted, ranks)
-            elif found := digests(cluster):
+            elif final_digests := digests(cluster):
                 say("running the program again without faults, to compare the final state")
-                again = folder / "undisturbed"
-                env = {**cluster.env, "DRILL_FOLDER": str(again), "DRILL_STEP_S": "0"}
-                with Cluster(again, nnodes="1:1", nproc=ranks, program=cluster.program, env=env) as alone:
-                    replace_text(again / "last-step", str(nodes.steps[-1].number))  # for the built-in program
-                    alone.start("alone", args=C10D).wait_exit(UNDISTURBED_S)
-                    expected = digests(alone)
-                digest = ", ".join(sorted(found))
-                if found != expected:
-                    problems.append(f"the final state is {digest}; without faults: {', '.join(sorted(expected))}")
+                expected_digests = _run_without_faults(cluster, ranks, last_step=nodes.steps[-1].number)
+                digest = ", ".join(sorted(final_digests))
+                if final_digests != expected_digests:
+                    reference_digest = ", ".join(sorted(expected_digests))
+                    problems.append(f"the final state differs: digest {digest}; without faults: {reference_digest}")
         except LmresError as error:
             problems.append(str(error))
-    degraded = {f"{e['from']} to {e['to']}: {e['reason']}" for e in nodes.events if e["event"] == "resume_degraded"}
+
+    degradations = [event for event in nodes.events if event["event"] == "resume_degraded"]
+    degraded = {f"{event['from']} to {event['to']}: {event['reason']}" for event in degradations}
     return DrillResult(
         bursts=tuple(conductor.scores(conductor.planted)),
         steps=tuple(nodes.steps),

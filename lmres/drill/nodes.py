@@ -78,39 +78,59 @@ class DrillNodes:
     def read(self) -> None:
         """Add the new events and steps."""
         for node in self.cluster.nodes.values():
-            for line in self._new_lines(node.state_dir / "events.jsonl"):
-                with contextlib.suppress(ValueError):  # an agent that is killed may leave half a line
-                    event = json.loads(line)
-                    self.events += [event] if event["event"] in _EVENTS else []
-            for line in self._new_lines(node.log_path) if self.prints_steps else ():
-                with contextlib.suppress(ValueError):
-                    word, number, at_s, *more = line.split(" ")  # step NUMBER TIME [PID DIGEST]
-                    pid, digest = more or ("0", "")
-                    if word == "step":
-                        self.steps.append(StepSeen(at_s=float(at_s), number=int(number), pid=int(pid), digest=digest))
+            self._read_events(node)
+            if self.prints_steps:
+                self._read_steps_from_log(node)
         if not self.prints_steps:
-            with contextlib.suppress(NoSuchRun):
-                leases = [entry.lease for entry in self.observer.read_leases().values() if entry.lease is not None]
-                newest = max((lease.step for lease in leases if lease.step is not None), default=None)
-                if newest is not None and (not self.steps or self.steps[-1].number != newest):
-                    self.steps.append(StepSeen(at_s=time.time(), number=newest))
+            self._read_step_from_leases()
+
+    def _read_events(self, node: Node) -> None:
+        for line in self._new_lines(node.state_dir / "events.jsonl"):
+            with contextlib.suppress(ValueError):  # an agent that is killed may leave half a line
+                event = json.loads(line)
+                if event["event"] in _EVENTS:
+                    self.events.append(event)
+
+    def _read_steps_from_log(self, node: Node) -> None:
+        for line in self._new_lines(node.log_path):
+            with contextlib.suppress(ValueError):
+                keyword, number, at_s, *optional_fields = line.split(" ")  # step NUMBER TIME [PID DIGEST]
+                pid, digest = optional_fields or ("0", "")
+                if keyword == "step":
+                    self.steps.append(StepSeen(at_s=float(at_s), number=int(number), pid=int(pid), digest=digest))
+
+    def _read_step_from_leases(self) -> None:
+        with contextlib.suppress(NoSuchRun):
+            leases = [entry.lease for entry in self.observer.read_leases().values() if entry.lease is not None]
+            newest_step = max((lease.step for lease in leases if lease.step is not None), default=None)
+            if newest_step is None:
+                return
+            if not self.steps or self.steps[-1].number != newest_step:
+                self.steps.append(StepSeen(at_s=time.time(), number=newest_step))
 
     def _new_lines(self, path: Path) -> list[str]:
         return self._files.setdefault(path, GrowingFile(path, str)).new()
 
     def exit_codes(self) -> dict[str, int | None]:
         """Return the exit code of each node's newest agent, except those that the drill has killed."""
-        return {name: a.process.poll() for name, a in self.agents.items() if a.process.pid not in self._killed}
+        return {
+            name: agent.process.poll() for name, agent in self.agents.items() if agent.process.pid not in self._killed
+        }
 
     def _roles(self, snapshot: RunSnapshot | None = None) -> dict[str, Role]:
         """Return the roles of the nodes whose agents live."""
         view = (snapshot or self.observer.read()).view
-        return {m.node_id: node_role(view, m) for m in all_members(view) if self.agents[m.node_id].is_alive}
+        return {
+            member.node_id: node_role(view, member)
+            for member in all_members(view)
+            if self.agents[member.node_id].is_alive
+        }
 
     def all_joined(self) -> bool:
         """Return whether all living agents are in the run, also those that were started again."""
         roles = self._roles()
-        return all(name in roles and roles[name].name != "gone" for name, a in self.agents.items() if a.is_alive)
+        live_nodes = (name for name, agent in self.agents.items() if agent.is_alive)
+        return all(name in roles and roles[name].name != "gone" for name in live_nodes)
 
     def is_complete(self) -> bool:
         """Return whether each node is active or a healthy standby, and has warm workers."""
@@ -118,7 +138,7 @@ class DrillNodes:
         roles = self._roles(snapshot)
         if self._repairs or len(roles) < len(self.names):
             return False
-        is_warm = all(e.lease is not None and e.lease.warm != 0 for e in snapshot.leases.values())
+        is_warm = all(entry.lease is not None and entry.lease.warm != 0 for entry in snapshot.leases.values())
         return is_warm and all(role.name in ("active", "standby") and not role.reason for role in roles.values())
 
     def tend(self, *, has_recovered: bool) -> bool:
@@ -126,19 +146,25 @@ class DrillNodes:
         self._ticks += 1
         for worker in self._slow.values():
             with contextlib.suppress(psutil.Error):
-                worker.resume() if self._ticks % SLOW_TICKS == 0 else worker.suspend()
+                if self._ticks % SLOW_TICKS == 0:
+                    worker.resume()
+                else:
+                    worker.suspend()
+
         for name, code in self.exit_codes().items():
             if code:
-                raise RunFailed(f"{name} ended with exit code {code}; its log ends:\n{self.agents[name].log[-3000:]}")
+                log_tail = self.agents[name].log[-3000:]
+                raise RunFailed(f"{name} ended with exit code {code}; the end of its log:\n{log_tail}")
         if any(agent.process.poll() == 0 for agent in self.agents.values()):
             return False
+
         if has_recovered:
             self._hit.clear()
-        now = time.monotonic()
+        now_s = time.monotonic()
         for name, due_s in list(self._repairs.items()):
             # A lost agent comes back in any case: the run may wait for it.
-            waits = name in self._hit and self.agents[name].is_alive and now < due_s + PATIENCE_S
-            if now >= due_s and not waits:
+            awaits_recovery = name in self._hit and self.agents[name].is_alive and now_s < due_s + PATIENCE_S
+            if now_s >= due_s and not awaits_recovery:
                 del self._repairs[name]
                 self._repair(name)
         return True
@@ -169,22 +195,25 @@ class DrillNodes:
 
     def plant(self, kind: str, burst: int, back_s: float) -> Planted | None:
         """Cause a fault on a random node, to be repaired after ``back_s``. Returns None if no node is suitable."""
-        wanted = "standby" if kind == "kill_standby" else "active"
-        joined = {name: role for name, role in sorted(self._roles().items()) if role.name != "gone"}
-        there = [name for name, role in joined.items() if role.name == wanted]
-        if not there or (kind in LETHAL and len(joined) == 1):
+        target_role = "standby" if kind == "kill_standby" else "active"
+        roles = {name: role for name, role in sorted(self._roles().items()) if role.name != "gone"}
+        candidates = [name for name, role in roles.items() if role.name == target_role]
+        if not candidates or (kind in LETHAL and len(roles) == 1):
             return None
-        name = self.chance.choice(there)
+
+        name = self.chance.choice(candidates)
         at_s = time.time()
         rank = None
         pid = None
         if kind in ("kill_worker", "stop_worker", "slow") or KINDS[kind].inside:
             self.read()
-            starts = [e for e in self.events if e["event"] == "generation_started" and e["node_id"] == name]
+            starts = [
+                event for event in self.events if event["event"] == "generation_started" and event["node_id"] == name
+            ]
             if not starts:
                 return None
-            started = max(starts, key=lambda e: float(e["time"]))
-            rank, pid = self.chance.choice(list(zip(started["ranks"], started["pids"], strict=True)))
+            latest_start = max(starts, key=lambda event: float(event["time"]))
+            rank, pid = self.chance.choice(list(zip(latest_start["ranks"], latest_start["pids"], strict=True)))
             try:
                 at_s = self._hurt_worker(kind, name, rank, psutil.Process(pid))
             except psutil.Error:  # it has just ended
@@ -193,20 +222,23 @@ class DrillNodes:
             self._kill_helpers(_HELPERS[kind], name)
         else:
             self._hurt_node(kind, name)
+
         self._hit.add(name)
         if kind not in ("kill_worker", "kill_vault", "kill_guardian"):
             self._repairs.setdefault(name, time.monotonic() + back_s)
-        return Planted(kind=kind, node=name, rank=rank, at_s=at_s, burst=burst, slot=joined[name].slot, pid=pid)
+        return Planted(kind=kind, node=name, rank=rank, at_s=at_s, burst=burst, slot=roles[name].slot, pid=pid)
 
     def _hurt_worker(self, kind: str, name: str, rank: int, worker: psutil.Process) -> float:
         """Cause the fault, or let the built-in program do that. Returns the time."""
         at_s = time.time()
-        when = self.cluster.folder / f"fault-{rank}.when"
+        timestamp_file = self.cluster.folder / f"fault-{rank}.when"
         if KINDS[kind].inside:
-            when.unlink(missing_ok=True)
+            timestamp_file.unlink(missing_ok=True)
             replace_text(self.cluster.folder / f"fault-{rank}", kind)
-            wait_until(f"{kind} on rank {rank}", lambda: when.exists() and when.read_text(), CAUSE_S)
-            return float(when.read_text())
+            wait_until(
+                f"{kind} on rank {rank}", lambda: timestamp_file.exists() and timestamp_file.read_text(), CAUSE_S
+            )
+            return float(timestamp_file.read_text())
         if kind == "slow":
             self._slow[name] = worker
         else:
@@ -235,17 +267,19 @@ class DrillNodes:
 
     def _kill_helpers(self, module: str, name: str) -> None:
         """Kill the helper processes of a node. Their command lines contain the agent's pid or state folder."""
-        agent = str(self.agents[name].process.pid)
+        agent_pid = str(self.agents[name].process.pid)
         folder = f"{self.cluster.folder / name}/"
         for process in self.cluster.processes():
             with contextlib.suppress(psutil.Error):
-                words = process.cmdline()
-                if module in " ".join(words) and (agent in words or folder in " ".join(words)):
+                argv = process.cmdline()
+                command_line = " ".join(argv)
+                belongs_to_node = agent_pid in argv or folder in command_line
+                if module in command_line and belongs_to_node:
                     process.kill()
 
 
 def replace_text(path: Path, text: str) -> None:
     """Write the file so that a reader sees all of it or nothing."""
-    draft = path.with_name(f".{path.name}")
-    draft.write_text(text)
-    draft.replace(path)
+    temporary = path.with_name(f".{path.name}")
+    temporary.write_text(text)
+    temporary.replace(path)

@@ -21,4 +21,6 @@ class TracedFault:
 
 def length_days(trace: Iterable[TracedFault]) -> float:
     """Return the time of the last start or end."""
-    return max(time for each in trace for time in (each.start_days, each.end_days) if time < math.inf) or 1.0
+    times = (days for fault in trace for days in (fault.start_days, fault.end_days))
+    latest = max(days for days in times if days < math.inf)
+    return latest or 1.0

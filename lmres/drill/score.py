@@ -111,82 +111,140 @@ def score(
 ) -> list[BurstScore]:
     """Return the score of each burst, in order."""
     # All agents report the same, and one that joins later reports old plans too.
-    once: dict[tuple[object, ...], EventFields] = {}
-    for event in sorted(events, key=lambda e: float(e["time"])):
+    unique_events: dict[tuple[object, ...], EventFields] = {}
+    for event in sorted(events, key=lambda event: float(event["time"])):
         replica = None if event["event"] == "plan_committed" else event.get("replica")
-        once.setdefault((event["event"], event["generation"], replica, event.get("detail")), event)
-    events = list(once.values())
-    steps = sorted(steps, key=lambda s: s.at_s)
-    bursts: dict[int, list[Planted]] = {}
+        identity = (event["event"], event["generation"], replica, event.get("detail"))
+        unique_events.setdefault(identity, event)
+    events = list(unique_events.values())
+    steps = sorted(steps, key=lambda step: step.at_s)
+
+    faults_by_burst: dict[int, list[Planted]] = {}
     for fault in planted:
-        bursts.setdefault(fault.burst, []).append(fault)
-    parts = list(bursts.values())
-    ends = [*(faults[0].at_s for faults in parts[1:]), float("inf")]
-    return [_burst(faults, until_s, events, steps, rules) for faults, until_s in zip(parts, ends, strict=True)]
+        faults_by_burst.setdefault(fault.burst, []).append(fault)
+    bursts = list(faults_by_burst.values())
+    end_times = [next_burst[0].at_s for next_burst in bursts[1:]]
+    end_times.append(float("inf"))
+    return [_burst(faults, until_s, events, steps, rules) for faults, until_s in zip(bursts, end_times, strict=True)]
 
 
 def _burst(
     faults: list[Planted], until_s: float, events: list[EventFields], steps: list[StepSeen], rules: Rules
 ) -> BurstScore:
     since_s = faults[0].at_s
-    last_s = faults[-1].at_s
-    committed = _named(events, "plan_committed")
-    # An agent that was frozen may still report what happened to its workers before.
-    before = {n: g for g, plan in sorted(committed.items()) if plan["time"] <= since_s for n in _replicas(plan)}
-    reports = [e for e in events if e["event"] == "fault_detected" and since_s <= e["time"] < until_s]
-    reports = [e for e in reports if e["generation"] >= before.get(e.get("replica"), 0)]
-    # An abort may also follow from the fault of another rank, so its report accuses no one.
-    accusing = [e for e in reports if e["suspects"] and all(o.get("weight") != "ambiguous" for o in e["evidence"])]
-    false = {e["detail"] for e in accusing if not any(_names(e, fault) for fault in faults)}
+    last_fault_s = faults[-1].at_s
+    is_single_fault = len(faults) == 1
+    reports = _fault_reports(events, since_s, until_s)
+    false_verdicts = _false_verdicts(reports, faults)
     scores = tuple(_fault(fault, reports) for fault in faults)
-    is_reported = len(faults) > 1 or scores[0].class_right is None or scores[0].reported_s is not None
+    awaits_report = is_single_fault and scores[0].class_right is not None and scores[0].reported_s is None
 
-    window = [e for e in events if since_s < e["time"] < until_s]
-    starts = [e for e in window if e["event"] == "training_resumed"]
-    plans = [e for e in window if e["event"] == "plan_committed" and e["action"] != "stop"]
-    needed = {rules.replica(fault) for fault in faults if rules.restarts(fault)}
-    started = {e.get("replica") for e in starts}
-    needed |= started if any(fault.kind == "nan" for fault in faults) else set()  # it reaches all replicas
+    window = [event for event in events if since_s < event["time"] < until_s]
+    resumes = [event for event in window if event["event"] == "training_resumed"]
+    plans = [event for event in window if event["event"] == "plan_committed" and event["action"] != "stop"]
+    must_restart = {rules.replica(fault) for fault in faults if rules.restarts(fault)}
+    restarted = {resume.get("replica") for resume in resumes}
+    if any(fault.kind == "nan" for fault in faults):  # it reaches all replicas
+        must_restart |= restarted
 
     def has_recovered(replica: int | None) -> bool:
-        own = [e for e in starts if e.get("replica") == replica]
-        newest = max((e["generation"] for e in plans if replica in _replicas(e)), default=0)
-        if newest > max((e["generation"] for e in own), default=0):
+        replica_resumes = [resume for resume in resumes if resume.get("replica") == replica]
+        planned_generation = max((plan["generation"] for plan in plans if replica in _replicas(plan)), default=0)
+        resumed_generation = max((resume["generation"] for resume in replica_resumes), default=0)
+        if planned_generation > resumed_generation:
             return False  # the workers of the newest plan have made no step yet
-        hit_s = max((fault.at_s for fault in faults if rules.replica(fault) == replica), default=since_s)
-        is_back = any(e["time"] > hit_s for e in own)
-        if is_back or (len(faults) == 1 and replica in needed):
-            return is_back
-        # One of several faults may hit what another one has already ended. So it is enough that training continues.
-        calm_s = last_s + (rules.patience_s if replica in needed else STEADY_S)
-        return is_reported and any(calm_s < step.at_s < until_s for step in steps)
 
-    recovered = all(map(has_recovered, {*map(rules.replica, faults), *(n for e in plans for n in _replicas(e))}))
-    if recovered:
-        problems = []
-    else:
-        problems = ["training did not continue" + (" on all replicas" if rules.replica_nodes else "")]
-    problems += [f"false verdict: {detail}" for detail in sorted(false)]
-    problems += _problems(scores[0], rules) if len(faults) == 1 else []
-    if len(faults) == 1 or rules.replica_nodes:
-        whose = sorted("" if replica is None else f" of replica {replica}" for replica in started - needed)
-        problems += [f"the workers{of} were restarted without need" for of in whose]
-    begun = {g: float(e["time"]) for g, e in _named(events, "generation_started").items()}
-    pauses = [_pause(start, begun, steps) for start in _named(starts, "training_resumed").values()]
-    pause_s = sum(seconds for seconds, _ in pauses) if pauses else None
+        hit_s = max((fault.at_s for fault in faults if rules.replica(fault) == replica), default=since_s)
+        if any(resume["time"] > hit_s for resume in replica_resumes):
+            return True
+        if awaits_report or (is_single_fault and replica in must_restart):
+            return False
+
+        # One of several faults may hit what another one has already ended. So it is enough that training continues.
+        settle_s = rules.patience_s if replica in must_restart else STEADY_S
+        return any(last_fault_s + settle_s < step.at_s < until_s for step in steps)
+
+    affected_replicas = {rules.replica(fault) for fault in faults}
+    for plan in plans:
+        affected_replicas.update(_replicas(plan))
+    recovered = all(map(has_recovered, affected_replicas))
+
+    problems = []
+    if not recovered:
+        scope = " on all replicas" if rules.replica_nodes else ""
+        problems.append(f"training did not continue{scope}")
+    problems += [f"false verdict: {detail}" for detail in false_verdicts]
+    if is_single_fault:
+        problems += _problems(scores[0], rules)
+    if is_single_fault or rules.replica_nodes:
+        problems += sorted(map(_describe_needless_restart, restarted - must_restart))
+
+    pause_s, steps_lost = _restart_cost(resumes, events, steps)
     if rules.replica_nodes:
-        pause_s = max((b.at_s - a.at_s for a, b in pairwise(steps) if since_s < b.at_s < until_s), default=None)
-    back = {e.get("replica"): e["time"] - last_s for e in reversed(starts) if e["time"] > last_s}
+        gaps = (step.at_s - previous.at_s for previous, step in pairwise(steps) if since_s < step.at_s < until_s)
+        pause_s = max(gaps, default=None)
     return BurstScore(
         at_s=since_s,
         faults=scores,
-        false_verdicts=tuple(sorted(false)),
+        false_verdicts=false_verdicts,
         recovered=recovered,
-        step_s=max(back.values(), default=None),
+        step_s=_seconds_to_resume(resumes, last_fault_s),
         pause_s=pause_s,
-        steps_lost=sum(lost for _, lost in pauses),
+        steps_lost=steps_lost,
         problems=tuple(problems),
     )
+
+
+def _fault_reports(events: list[EventFields], since_s: float, until_s: float) -> list[EventFields]:
+    """Return the ``fault_detected`` events of a time window, except those about earlier generations."""
+    # An agent that was frozen may still report what happened to its workers before.
+    generation_by_replica: dict[int | None, int] = {}
+    for generation, plan in sorted(_named(events, "plan_committed").items()):
+        if plan["time"] <= since_s:
+            for replica in _replicas(plan):
+                generation_by_replica[replica] = generation
+
+    reports = [event for event in events if event["event"] == "fault_detected" and since_s <= event["time"] < until_s]
+    return [report for report in reports if report["generation"] >= generation_by_replica.get(report.get("replica"), 0)]
+
+
+def _false_verdicts(reports: list[EventFields], faults: list[Planted]) -> tuple[str, ...]:
+    """Return the details of the reports that blame a node or rank where no fault was injected."""
+    details = set()
+    for report in reports:
+        # An abort may also follow from the fault of another rank, so its report accuses no one.
+        if not report["suspects"] or any(evidence.get("weight") == "ambiguous" for evidence in report["evidence"]):
+            continue
+        if not any(_names(report, fault) for fault in faults):
+            details.add(report["detail"])
+    return tuple(sorted(details))
+
+
+def _describe_needless_restart(replica: int | None) -> str:
+    if replica is None:
+        return "the workers were restarted unnecessarily"
+    return f"the workers of replica {replica} were restarted unnecessarily"
+
+
+def _restart_cost(
+    resumes: list[EventFields], events: list[EventFields], steps: list[StepSeen]
+) -> tuple[float | None, int]:
+    """Return the total seconds without a step (None if nothing restarted), and the number of repeated steps."""
+    if not resumes:
+        return None, 0
+    starts = _named(events, "generation_started")
+    start_times = {generation: float(start["time"]) for generation, start in starts.items()}
+    costs = [_pause(resume, start_times, steps) for resume in _named(resumes, "training_resumed").values()]
+    return sum(seconds for seconds, _ in costs), sum(steps_lost for _, steps_lost in costs)
+
+
+def _seconds_to_resume(resumes: list[EventFields], fault_s: float) -> float | None:
+    """Return the time from a fault until all restarted replicas had completed a step, or None if none had."""
+    delay_by_replica: dict[int | None, float] = {}
+    for resume in resumes:
+        if resume["time"] > fault_s:
+            delay_by_replica.setdefault(resume.get("replica"), resume["time"] - fault_s)
+    return max(delay_by_replica.values(), default=None)
 
 
 def _replicas(plan: EventFields) -> list[int | None]:
@@ -196,38 +254,49 @@ def _replicas(plan: EventFields) -> list[int | None]:
 
 def _names(report: EventFields, fault: Planted) -> bool:
     """Return whether the report blames the place of this fault, and no other."""
-    return bool(report["suspects"]) and all(
-        s["node_id"] == fault.node and (fault.rank is None or s["rank"] in (None, fault.rank))
-        for s in report["suspects"]
-    )
+    for suspect in report["suspects"]:
+        if suspect["node_id"] != fault.node:
+            return False
+        if fault.rank is not None and suspect["rank"] not in (None, fault.rank):
+            return False
+    return bool(report["suspects"])
 
 
 def _fault(fault: Planted, reports: list[EventFields]) -> FaultScore:
     expected = KINDS[fault.kind].expected
-    later = [e for e in reports if e["time"] >= fault.at_s]
-    named = [e for e in later if _names(e, fault)]
-    right = [e for e in later if e["failure_class"] == expected and (not e["suspects"] or _names(e, fault))]
-    first = next(iter(right or named), None)
+    later_reports = [report for report in reports if report["time"] >= fault.at_s]
+    localized = [report for report in later_reports if _names(report, fault)]
+    of_expected_class = [report for report in later_reports if report["failure_class"] == expected]
+    classified = [report for report in of_expected_class if not report["suspects"] or _names(report, fault)]
+
+    reported_s = None
+    matching = classified or localized
+    if matching:
+        reported_s = matching[0]["time"] - fault.at_s
     return FaultScore(
         kind=fault.kind,
         node=fault.node,
         rank=fault.rank,
-        reported_s=None if first is None else first["time"] - fault.at_s,
-        class_right=None if expected is None else bool(right),
-        place_right=None if expected is None else bool(named),
+        reported_s=reported_s,
+        class_right=None if expected is None else bool(classified),
+        place_right=None if expected is None else bool(localized),
     )
 
 
 def _problems(found: FaultScore, rules: Rules) -> Iterator[str]:
     """Yield what is wrong with the report of a single fault."""
     expected = KINDS[found.kind].expected
-    if expected is not None and found.reported_s is None:
-        yield f"not reported; expected: {expected}"
-    elif expected is not None:
-        if not found.class_right:
-            yield f"reported with another class; expected: {expected}"
-        if not found.place_right and (rules.ranks >= LEAST_VOTERS or expected != "silent_corruption"):
-            yield f"the report does not name {found.node}"
+    if expected is None:
+        return
+    if found.reported_s is None:
+        yield f"the fault was not reported; expected: {expected}"
+        return
+
+    if not found.class_right:
+        yield f"the fault was reported with the wrong failure class; expected: {expected}"
+    can_localize = rules.ranks >= LEAST_VOTERS or expected != "silent_corruption"
+    if can_localize and not found.place_right:
+        yield f"the fault report does not name {found.node}, where the fault was injected"
 
 
 def _named(events: list[EventFields], name: str) -> dict[int, EventFields]:
@@ -241,10 +310,13 @@ def _pause(start: EventFields, begun: Mapping[int, float], steps: list[StepSeen]
     """
     until_s = begun.get(start["generation"], start["time"])
     since_s = max((at_s for generation, at_s in begun.items() if generation < start["generation"]), default=0.0)
-    made = [step for step in steps if since_s <= step.at_s < until_s]
-    if not made:
+    previous_steps = [step for step in steps if since_s <= step.at_s < until_s]
+    if not previous_steps:
         return 0.0, 0
-    return start["time"] - made[-1].at_s, max(0, max(step.number for step in made) - start["step"] + 1)
+
+    pause_s = start["time"] - previous_steps[-1].at_s
+    highest_step = max(step.number for step in previous_steps)
+    return pause_s, max(0, highest_step - start["step"] + 1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -260,12 +332,13 @@ def effectiveness(
     scores: Sequence[BurstScore], steps: Iterable[StepSeen], faults_per_day: float
 ) -> Effectiveness | None:
     """Return the effective training time. A lost step costs the time that it had taken. None without any fault."""
-    pairs = pairwise(sorted(steps, key=lambda s: s.at_s))
-    step_s = median([after.at_s - before.at_s for before, after in pairs if after.number != before.number] or [0.0])
-    lost = [(s.pause_s or 0.0) + s.steps_lost * step_s for s in scores]
-    if not lost:
+    pairs = pairwise(sorted(steps, key=lambda step: step.at_s))
+    step_times = [step.at_s - previous.at_s for previous, step in pairs if step.number != previous.number]
+    step_s = median(step_times or [0.0])
+    lost_seconds = [(burst.pause_s or 0.0) + burst.steps_lost * step_s for burst in scores]
+    if not lost_seconds:
         return None
-    mean_s = sum(lost) / len(lost)
+    mean_s = sum(lost_seconds) / len(lost_seconds)
     return Effectiveness(faults_per_day, mean_s, fraction=max(0.0, 1 - faults_per_day * mean_s / 86_400))
 
 
@@ -276,23 +349,37 @@ def step_problems(steps: Sequence[StepSeen], planted: Iterable[Planted], ranks: 
     with other batches. Two kinds of steps are not compared: those of a worker after a bit was flipped in it, and the
     last one of a worker that was lost, which the others may have finished without it.
     """
-    workers: dict[int, list[StepSeen]] = {}
+    steps_by_pid: dict[int, list[StepSeen]] = {}
     for step in steps:
-        workers.setdefault(step.pid, []).append(step)
-    last = max(steps, key=lambda step: step.at_s).number
-    if missing := set(range(1, last)) - {step.number for step in steps}:
-        yield f"no replica has made step {min(missing)}; steps that are missing: {len(missing)}"
-    if (ending := sum(made[-1].number == last for made in workers.values())) < ranks:
-        yield f"only {ending} of {ranks} ranks have made the last step, {last}"
-    flipped = {fault.pid: fault.at_s for fault in planted if fault.kind in ("flip_bit", "flip_moment")}
+        steps_by_pid.setdefault(step.pid, []).append(step)
+
+    last_step = max(steps, key=lambda step: step.at_s).number
+    missing = set(range(1, last_step)) - {step.number for step in steps}
+    if missing:
+        yield f"no replica completed step {min(missing)}; missing steps in total: {len(missing)}"
+    finished_pids = {pid for pid, worker_steps in steps_by_pid.items() if worker_steps[-1].number == last_step}
+    if len(finished_pids) < ranks:
+        yield f"only {len(finished_pids)} of {ranks} ranks completed the last step, {last_step}"
+
+    flip_times = {fault.pid: fault.at_s for fault in planted if fault.kind in ("flip_bit", "flip_moment")}
     digests = {}
-    for pid, made in workers.items():
-        if jump := next(((a.number, b.number) for a, b in pairwise(made) if b.number != a.number + 1), None):
-            yield f"worker {pid} went from step {jump[0]} to step {jump[1]}"
-        counted = made if made[-1].number == last else made[:-1]
-        digests[pid] = {step.number: step.digest for step in counted if step.at_s <= flipped.get(pid, step.at_s)}
-    for (one, a), (other, b) in combinations(workers.items(), 2):
-        if a[0].at_s <= b[-1].at_s and b[0].at_s <= a[-1].at_s:
-            differing = (n for n, digest in digests[one].items() if digests[other].get(n, digest) != digest)
-            if (first := next(differing, None)) is not None:
-                yield f"workers {one} and {other} have different states after step {first}"
+    for pid, worker_steps in steps_by_pid.items():
+        for previous, step in pairwise(worker_steps):
+            if step.number != previous.number + 1:
+                yield f"worker {pid} jumped from step {previous.number} to step {step.number}"
+                break
+        comparable_steps = worker_steps if pid in finished_pids else worker_steps[:-1]
+        flip_s = flip_times.get(pid, float("inf"))
+        digests[pid] = {step.number: step.digest for step in comparable_steps if step.at_s <= flip_s}
+
+    for pid, other_pid in combinations(steps_by_pid, 2):
+        if not _overlap_in_time(steps_by_pid[pid], steps_by_pid[other_pid]):
+            continue
+        for number, digest in digests[pid].items():
+            if digests[other_pid].get(number, digest) != digest:
+                yield f"workers {pid} and {other_pid} have different states after step {number}"
+                break
+
+
+def _overlap_in_time(steps: list[StepSeen], other_steps: list[StepSeen]) -> bool:
+    return steps[0].at_s <= other_steps[-1].at_s and other_steps[0].at_s <= steps[-1].at_s

@@ -51,19 +51,19 @@ def read_trace(path: str | Path | None = None) -> tuple[TracedFault, ...]:
 def parse_trace(text: str, *, source: str) -> tuple[TracedFault, ...]:
     """Return the faults of a CSV text in order of their start. Raises ConfigError, which names the line."""
     lines = io.StringIO(text.lstrip("\ufeff"), newline=None).readlines()
-    found: list[TracedFault] = []
+    faults: list[TracedFault] = []
     try:
         if text.strip():
-            first, separator = _table(lines)
-            rows = list(_rows(lines, first, separator))
-            mark = _decimal_mark(rows, separator)
-            found = [_outage(line, cells, mark) for line, cells in rows]
+            header_index, separator = _table(lines)
+            rows = list(_rows(lines, header_index, separator))
+            decimal_mark = _decimal_mark(rows, separator)
+            faults = [_outage(line, cells, decimal_mark) for line, cells in rows]
     except _BadLine as error:
         raise ConfigError(f"trace {source}, {error}") from error
-    if not found:
+    if not faults:
         expected = f"a line with {','.join(COLUMNS)}, then one for each fault"
         raise ConfigError(f"trace {source}: no faults; expected: {expected}")
-    return tuple(sorted(found, key=lambda outage: outage.start_days))
+    return tuple(sorted(faults, key=lambda fault: fault.start_days))
 
 
 def _names(cells: Iterable[str]) -> list[str]:
@@ -73,16 +73,22 @@ def _names(cells: Iterable[str]) -> list[str]:
 
 def _table(lines: list[str]) -> tuple[int, str]:
     """Return the index of the line with the names of the columns, and the separator."""
-    tried = [
+    candidates = [
         (index, separator, [cell.strip(' "\n') for cell in line.split(separator)])
         for index, line in enumerate(lines[: MAX_TITLE_LINES + 1])
         for separator in _SEPARATORS
     ]
-    index, separator, cells = max(tried, key=lambda each: len(set(_USED) & set(_names(each[2]))))
+
+    def count_required_columns(candidate: tuple[int, str, list[str]]) -> int:
+        _, _, cells = candidate
+        return len(set(_USED) & set(_names(cells)))
+
+    index, separator, cells = max(candidates, key=count_required_columns)
     names = _names(cells)
-    if wrong := [name for name in _USED if names.count(name) != 1]:
-        found = f"found the columns {first_few(map(shown, cells), 20)}; expected: {','.join(COLUMNS)}"
-        raise _BadLine(index + 1, f"{found}; missing or given twice: {', '.join(wrong)}")
+    bad_columns = [name for name in _USED if names.count(name) != 1]
+    if bad_columns:
+        problem = f"found the columns {first_few(map(shown, cells), 20)}; expected: {','.join(COLUMNS)}"
+        raise _BadLine(index + 1, f"{problem}; missing or given twice: {', '.join(bad_columns)}")
     return index, separator
 
 
@@ -93,52 +99,66 @@ def _rows(lines: list[str], first: int, separator: str) -> Iterator[_Row]:
         names = _names(next(reader))
         width = max(index for index, name in enumerate(names, 1) if name)
         for row in reader:
-            line, values = first + reader.line_num, [cell.strip() for cell in row]
-            cells, label = dict(zip(names, values, strict=False)), next(filter(None, values), "")
-            is_total = _TOTAL.match(label) and not any(map(str.isalpha, _TOTAL.sub("", cells.get("kind", ""))))
-            if not label or is_total or _names(values) == names:
+            line = first + reader.line_num
+            values = [cell.strip() for cell in row]
+            cells = dict(zip(names, values, strict=False))
+            first_value = next(filter(None, values), "")
+            if not first_value or _is_total_row(first_value, cells) or _names(values) == names:
                 continue
             if len(values) < width or any(values[width:]):
-                found = counted(len(values), "value")
-                raise _BadLine(line, f"found {found}; expected {width}: {separator.join(names[:width])}")
+                value_count = counted(len(values), "value")
+                raise _BadLine(line, f"found {value_count}; expected {width}: {separator.join(names[:width])}")
             yield line, cells
     except csv.Error as error:
         raise _BadLine(first + reader.line_num, str(error)) from error
+
+
+def _is_total_row(first_value: str, cells: dict[str, str]) -> bool:
+    """Return whether a row is a spreadsheet's total: it has a label such as "Total", and names no kind of fault."""
+    if not _TOTAL.match(first_value):
+        return False
+    kind = _TOTAL.sub("", cells.get("kind", ""))
+    return not any(map(str.isalpha, kind))
 
 
 def _decimal_mark(rows: list[_Row], separator: str) -> str:
     """Return the last mark of the first number that leaves no doubt."""
     numbers = [(line, cells[column]) for line, cells in rows for column in ("start_days", "end_days")]
     for _, text in numbers:
-        if (found := re.search(r"([.,])\d+$", text)) and not _EITHER.fullmatch(text):
-            return found[1]
-    line, text = next(((line, text) for line, text in numbers if "," in text and _EITHER.fullmatch(text)), (0, ""))
-    if text and (separator != ";" or any("." in other for _, other in numbers)):
-        raise _BadLine(line, f"found {shown(text)}, whose comma may separate decimals or thousands; write 1.5 or 1500")
-    return "," if text else "."
+        last_mark = re.search(r"([.,])\d+$", text)
+        if last_mark and not _EITHER.fullmatch(text):
+            return last_mark.group(1)
+
+    ambiguous = [(line, text) for line, text in numbers if "," in text and _EITHER.fullmatch(text)]
+    if not ambiguous:
+        return "."
+    if separator == ";" and not any("." in text for _, text in numbers):
+        return ","
+    line, text = ambiguous[0]
+    raise _BadLine(line, f"found {shown(text)}, whose comma may separate decimals or thousands; write 1.5 or 1500")
 
 
 def _outage(line: int, cells: dict[str, str], mark: str) -> TracedFault:
-    def days(column: str) -> float:
+    def parse_days(column: str) -> float:
         text = cells[column]
-        other = "," if mark == "." else "."
-        if re.fullmatch(rf"[1-9]\d{{0,2}}([{other}'\u2019\s]\d{{3}})+([{mark}]\d*)?", text):
+        thousands_mark = "," if mark == "." else "."
+        if re.fullmatch(rf"[1-9]\d{{0,2}}([{thousands_mark}'\u2019\s]\d{{3}})+([{mark}]\d*)?", text):
             text = re.sub(rf"[^\d{mark}]", "", text)
         try:
-            found = math.nan if other in text else float(text.replace(mark, "."))
+            value = math.nan if thousands_mark in text else float(text.replace(mark, "."))
         except ValueError:
-            found = math.nan
-        if not 0 <= found < math.inf:
-            wanted = f"days since the beginning, such as 3{mark}25"
-            raise _BadLine(line, f"{column}: found {shown(cells[column])}; expected: {wanted}")
-        return found
+            value = math.nan
+        if not 0 <= value < math.inf:
+            expected = f"days since the beginning, such as 3{mark}25"
+            raise _BadLine(line, f"{column}: found {shown(cells[column])}; expected: {expected}")
+        return value
 
     if not cells["node"]:
         raise _BadLine(line, "node: found nothing; expected: the name of a server in each row, also if it is repeated")
-    start = cells["start_days"]
-    end = cells["end_days"]
-    start_days = days("start_days")
-    end_days = days("end_days") if end else math.inf
+    start_text = cells["start_days"]
+    end_text = cells["end_days"]
+    start_days = parse_days("start_days")
+    end_days = parse_days("end_days") if end_text else math.inf
     if end_days < start_days:
-        raise _BadLine(line, f"end_days: found {end}; expected: at least start_days, {start}")
+        raise _BadLine(line, f"end_days: found {end_text}; expected: at least start_days, {start_text}")
     return TracedFault(node=cells["node"], start_days=start_days, end_days=end_days, kind=cells["kind"])

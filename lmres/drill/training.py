@@ -77,10 +77,16 @@ def a_little_wrong(module: nn.Module, inputs: object, output: torch.Tensor) -> t
     return output * (1 + 2**-8)
 
 
+def with_nan_if_requested(loss: torch.Tensor) -> torch.Tensor:
+    if goes_wrong("nan"):
+        return loss * torch.nan
+    return loss
+
+
 def go_wrong(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
-    inner = model.module.inner.weight
+    weight = model.module.inner.weight
     if goes_wrong("exception"):
-        raise ValueError("planted by lmres drill")
+        raise ValueError("exception injected by lmres drill")
     if goes_wrong("out_of_memory"):
         bytearray(1 << 62)
     if goes_wrong("hang"):
@@ -92,16 +98,16 @@ def go_wrong(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
         os.mkfifo(pipe)
         torch.save(model.state_dict(), pipe)  # no process reads the pipe, so this blocks
     if goes_wrong("flip_bit"):
-        flip(inner)
+        flip(weight)
     if goes_wrong("flip_moment"):
-        flip(optimizer.state[inner]["exp_avg"])
+        flip(optimizer.state[weight]["exp_avg"])
     if goes_wrong("wrong_layer"):
         model.module.outer.register_forward_hook(a_little_wrong)
 
 
 def state_of(model: nn.Module, optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
-    held = [tensor for state in optimizer.state.values() for tensor in state.values()]
-    return [tensor.detach().reshape(-1) for tensor in [*model.parameters(), *held]]
+    optimizer_tensors = [tensor for state in optimizer.state.values() for tensor in state.values()]
+    return [tensor.detach().reshape(-1) for tensor in [*model.parameters(), *optimizer_tensors]]
 
 
 def main() -> None:
@@ -113,19 +119,20 @@ def main() -> None:
     loader = DataLoader(data, batch_size=16, sampler=sampler, drop_last=True)
     model = DistributedDataParallel(Net())
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
-    schedule = torch.optim.lr_scheduler.CosineAnnealingWarmRestarts(optimizer, 100)
+    scheduler = torch.optim.lr_scheduler.CosineAnnealingWarmRestarts(optimizer, 100)
     torch.manual_seed(11 + rank)
+
     step = 0
     epoch = 0
-    ends = False
-    while not ends:
+    is_done = False
+    while not is_done:
         sampler.set_epoch(epoch)
         for inputs, labels in loader:
             loss = nn.functional.cross_entropy(model(inputs), labels)
-            (loss * torch.nan if goes_wrong("nan") else loss).backward()
+            with_nan_if_requested(loss).backward()
             optimizer.step()
             optimizer.zero_grad()
-            schedule.step()
+            scheduler.step()
             step += 1
             if IS_QUORUM:  # one write, because the workers of a node share their output
                 bits = torch.cat(state_of(model, optimizer)).view(torch.int32)
@@ -134,10 +141,11 @@ def main() -> None:
             elif rank == 0:
                 print("step", step, time.time(), flush=True)
             go_wrong(model, optimizer)
-            ends = is_last(step)
-            if ends:
+            is_done = is_last(step)
+            if is_done:
                 break
         epoch += 1
+
     if rank == 0:
         digest = hashlib.sha256()
         for tensor in [torch.get_rng_state(), *state_of(model, optimizer)]:

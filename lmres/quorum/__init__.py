@@ -58,4 +58,5 @@ def __getattr__(name: str) -> Any:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     if name.islower():
         return import_module(f"{__name__}.{name}")
-    return getattr(import_module(f"{__name__}.{_MODULES.get(name, 'process_group')}"), name)
+    submodule = _MODULES.get(name, "process_group")
+    return getattr(import_module(f"{__name__}.{submodule}"), name)

@@ -39,15 +39,21 @@ def assigned(pool: SamplePool, slot: int, count: int) -> int | None:
     """Return the next sample of a replica that has taken ``count`` in this step, None if there is none for it."""
     if slot not in pool.members:
         return None
-    i = pool.members.index(slot) + count * len(pool.members)
-    return pool[i] if i < len(pool) else None
+    index = pool.members.index(slot) + count * len(pool.members)
+    if index >= len(pool):
+        return None
+    return pool[index]
 
 
 def after_step(pool: SamplePool, tally: Mapping[int, int]) -> SamplePool:
     """Return the pool after a step. ``tally``: the number of samples that each slot has used, 0 for one that took part
     without any."""
     stride = len(pool.members)
-    used = {lane + i * stride for lane, slot in enumerate(pool.members) for i in range(tally.get(slot, 0))}
+    used: set[int] = set()
+    for offset, slot in enumerate(pool.members):
+        num_samples = tally.get(slot, 0)
+        used.update(range(offset, offset + num_samples * stride, stride))
+
     end = max(used, default=-1) + 1
     returned = tuple(pool[i] for i in range(max(end, len(pool.returned))) if i not in used)
     first = pool.first + max(0, end - len(pool.returned))

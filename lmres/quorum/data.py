@@ -21,6 +21,10 @@ from lmres.quorum.manager import Manager
 MAX_SLOTS = 1024
 _IDLE_SAMPLES = 2
 """Batch normalization needs two."""
+_TALLY_IDLE = 1
+"""The tally entry of an idle replica. That of an absent replica is 0."""
+_TALLY_OFFSET = 2
+"""Added to the sample count of any other replica."""
 
 
 class DistributedSampler(distributed.DistributedSampler[int]):  # type: ignore[misc]
@@ -58,13 +62,18 @@ class DistributedSampler(distributed.DistributedSampler[int]):  # type: ignore[m
         manager: Manager | None = None,
         **settings: object,
     ) -> None:
-        known = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
+        default_rank = int(os.environ.get("RANK", "0"))
+        default_world_size = int(os.environ.get("WORLD_SIZE", "1"))
         if dist.is_initialized():  # perhaps without these variables
-            known = dist.get_rank(), dist.get_world_size()
-        rank = group_rank if group_rank is not None else known[0]
-        ranks = num_replicas if num_replicas is not None else known[1]
-        self.global_rank = rank + ranks * replica_rank
-        self.global_world_size = ranks * num_replica_groups
+            default_rank = dist.get_rank()
+            default_world_size = dist.get_world_size()
+        if group_rank is None:
+            group_rank = default_rank
+        if num_replicas is None:
+            num_replicas = default_world_size
+
+        self.global_rank = group_rank + num_replicas * replica_rank
+        self.global_world_size = num_replicas * num_replica_groups
         super().__init__(dataset, rank=self.global_rank, num_replicas=self.global_world_size, **settings)
         self._assigner = SampleAssigner(manager, len(dataset)) if manager is not None else None
         self._passes = 0
@@ -106,7 +115,9 @@ class SampleAssigner:
         manager.assign_with(self)
 
     def _load(self, state: tuple[tuple[int, int], dict[str, Any]]) -> None:
-        self._pass, self._pool = state[0], SamplePool(**state[1])
+        pass_id, pool_fields = state
+        self._pool = SamplePool(**pool_fields)
+        self._pass = pass_id
 
     def _state(self) -> object:
         self._settle()
@@ -135,9 +146,14 @@ class SampleAssigner:
                 manager.start_quorum()  # new replicas join before the samples of a step are assigned
                 self._step = manager.current_step()
                 if manager.replicas.slot >= MAX_SLOTS:
-                    raise ConfigError(f"DistributedSampler(manager=...) supports slots below {MAX_SLOTS}")
+                    raise ConfigError(
+                        f"DistributedSampler(manager=...) supports slots below {MAX_SLOTS}; "
+                        "use a replica_id that ends in a smaller number"
+                    )
             if number > self._pass:
-                self._pass, self._pool = number, replace(self._pool, first=0, returned=())
+                self._pass = number
+                self._pool = replace(self._pool, first=0, returned=())
+
         if number < self._pass or not len(self._pool):  # a new replica also runs through passes that are over
             return None
         if self._drawn == batch_size:
@@ -145,39 +161,46 @@ class SampleAssigner:
                 "a batch was fetched before the gradients of the last one were averaged. With DistributedSampler("
                 "manager=...), each batch needs its own backward, in a lmres.quorum.DistributedDataParallel"
             )
+
         slot = manager.replicas.slot
         if not self._pool.members:  # find out which replicas begin the first step
             present = torch.zeros(MAX_SLOTS, dtype=torch.int64, device="cpu")
             present[slot] = 1
             manager.allreduce(present, reduce_op=dist.ReduceOp.SUM).wait()
             self._pool = replace(self._pool, members=tuple(present.nonzero().flatten().tolist()))
+
         if not self._drawn:
             self.is_idle = assigned(self._pool, slot, 0) is None
         if self.is_idle:
-            place = 0 if self._drawn < _IDLE_SAMPLES else None
+            position = 0 if self._drawn < _IDLE_SAMPLES else None
         else:
-            place = assigned(self._pool, slot, self._drawn)
-        self._drawn += place is not None
-        return place
+            position = assigned(self._pool, slot, self._drawn)
+        if position is not None:
+            self._drawn += 1
+        return position
 
     def count(self) -> Reduction:
         """Return the sum that tells what each replica has used: 1 for an idle one, else 2 more than the number of its
         samples. It must be a part of the gradients' unit."""
         self._tally.zero_()
-        self._tally[self._manager.replicas.slot] = 1 if self.is_idle else 2 + self._drawn
+        slot = self._manager.replicas.slot
+        if self.is_idle:
+            self._tally[slot] = _TALLY_IDLE
+        else:
+            self._tally[slot] = _TALLY_OFFSET + self._drawn
         self._counted = LaterWork()
         return Reduction(tensor=self._tally, restore=restorer(self._tally), answer=self._counted)
 
     def contributors(self) -> int:
         """Return how many gradients are in the sum that has just been computed."""
-        return max(1, int((self._tally > 1).sum()))
+        return max(1, int((self._tally > _TALLY_IDLE).sum()))
 
     def check_counted(self) -> None:
         """Raise RuntimeError if a step ends whose samples are not in a tally."""
         self._settle()
         if self._drawn:
             raise ProgramError(
-                "it is not known which samples this step has used: DistributedSampler(manager=...) needs a model in"
+                "cannot determine which samples this step used: DistributedSampler(manager=...) needs a model in"
                 " lmres.quorum.DistributedDataParallel without a communication hook, and without sparse, complex or"
                 " strided parameters"
             )
@@ -186,8 +209,9 @@ class SampleAssigner:
         """Take what the last step has used out of the pool."""
         if self._counted is not None and self._counted.is_completed():
             self._counted = None
-            counts = enumerate(self._tally.tolist())
-            self._pool = after_step(self._pool, {slot: max(0, count - 2) for slot, count in counts if count})
+            entries = enumerate(self._tally.tolist())
+            samples_by_slot = {slot: max(0, entry - _TALLY_OFFSET) for slot, entry in entries if entry}
+            self._pool = after_step(self._pool, samples_by_slot)
             self._drawn = 0
 
 
@@ -206,10 +230,10 @@ class _Pass:
         return self
 
     def __next__(self) -> int:
-        place = self._assigner.draw(self._number, self._batch_size)
-        if place is None:
+        position = self._assigner.draw(self._number, self._batch_size)
+        if position is None:
             raise StopIteration
-        return self._order[place]
+        return self._order[position]
 
 
 def _batch_size() -> int | None:
@@ -219,14 +243,18 @@ def _batch_size() -> int | None:
     Raises ConfigError if the loader fetches batches ahead, or drops the last ones.
     """
     frame = sys._getframe()
-    found = None
+    batch_size = None
     while frame.f_back is not None:
         frame = frame.f_back
         caller = frame.f_locals.get("self")
         if isinstance(caller, _BaseDataLoaderIter) and caller._num_workers:
-            raise ConfigError("DistributedSampler(manager=...) needs DataLoader(num_workers=0): workers fetch ahead")
+            raise ConfigError(
+                "DistributedSampler(manager=...) needs DataLoader(num_workers=0): workers prefetch batches"
+            )
         if isinstance(caller, BatchSampler):
             if caller.drop_last:
-                raise ConfigError("DistributedSampler(manager=...) uses each sample: it can not have drop_last=True")
-            found = caller.batch_size
-    return found
+                raise ConfigError(
+                    "DistributedSampler(manager=...) uses every sample, so it does not support drop_last=True"
+                )
+            batch_size = caller.batch_size
+    return batch_size

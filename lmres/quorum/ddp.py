@@ -29,11 +29,12 @@ class _Gradients(GradientGroup):
         assigner = self._manager.assigner
         if assigner is None or not self._elements or self.ddp._comm_hooks:
             return super().allreduce(tensors, opts)
-        is_first = not self._reductions
+
+        is_first_bucket = not self._reductions
         if assigner.is_idle and tensors[0].is_floating_point():
             tensors[0].zero_()
         work = super().allreduce(tensors, opts)
-        if is_first:
+        if is_first_bucket:
             self._reductions.start(assigner.count())
         return work
 
@@ -79,12 +80,12 @@ class PureDistributedDataParallel(nn.Module):  # type: ignore[misc]
         super().__init__()
         self.module = module
 
-        def average(parameter: torch.Tensor) -> None:
+        def allreduce_gradient(parameter: torch.Tensor) -> None:
             manager.allreduce(parameter.grad)
 
         for parameter in module.parameters():
             if parameter.requires_grad:
-                parameter.register_post_accumulate_grad_hook(average)
+                parameter.register_post_accumulate_grad_hook(allreduce_gradient)
 
     def forward(self, *args: object, **settings: object) -> Any:
         return self.module(*args, **settings)

@@ -20,6 +20,7 @@ from lmres.quorum.collectives.device import DeviceGroup
 from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.collectives.states import ReplicaRules
 from lmres.quorum.collectives.torch_store import RunStore
+from lmres.quorum.epoch import ANY_SLOT
 from lmres.quorum.lighthouse.client import ADDRESS, CONF, host_and_port, settings_of
 from lmres.quorum.lighthouse.quorums import LighthouseSettings
 from lmres.quorum.membership.heartbeat import Heartbeat
@@ -79,18 +80,24 @@ def place_of(
     replica_id: str | None, rank: int | None, ranks: int | None, store_addr: str | None, store_port: int | None
 ) -> RankPlace:
     """Return where this process is. torchrun's variables say what is not given."""
-    rank = rank if rank is not None else int(os.environ.get("RANK", "0"))
-    ranks = ranks if ranks is not None else int(os.environ.get("WORLD_SIZE", "1"))
+    if rank is None:
+        rank = int(os.environ.get("RANK", "0"))
+    if ranks is None:
+        ranks = int(os.environ.get("WORLD_SIZE", "1"))
+
     local_store = None
     if ranks > 1:
         host = store_addr or os.environ["MASTER_ADDR"]
         port = store_port or int(os.environ["MASTER_PORT"])
         attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")  # torchrun keeps this store for all attempts
-        found = dist.TCPStore(host, port, is_master=False, wait_for_workers=False)
-        nth = found.add(f"lmres/quorum/{attempt}/managers of {rank}", 1)  # this may not be the first one
-        local_store = dist.PrefixStore(f"lmres/quorum/{attempt}/{nth}", found)
-    digits = re.search(r"\d+$", replica_id or "")
-    return RankPlace(slot=int(digits[0]) if digits else -1, rank=rank, ranks=ranks, local_store=local_store)
+        tcp_store = dist.TCPStore(host, port, is_master=False, wait_for_workers=False)
+        # This may not be the first Manager.
+        manager_number = tcp_store.add(f"lmres/quorum/{attempt}/managers of {rank}", 1)
+        local_store = dist.PrefixStore(f"lmres/quorum/{attempt}/{manager_number}", tcp_store)
+
+    trailing_digits = re.search(r"\d+$", replica_id or "")
+    slot = int(trailing_digits.group()) if trailing_digits else ANY_SLOT
+    return RankPlace(slot=slot, rank=rank, ranks=ranks, local_store=local_store)
 
 
 def join_replicas(
@@ -115,37 +122,42 @@ def join_replicas(
     gloo.local_address = address
     if (session := agent_link.current()) is not None:
         gloo.on_wait = session.mark_progress
-    life = uuid.uuid4().hex
+
+    incarnation = uuid.uuid4().hex
     heartbeat = Heartbeat(address, ports)
-    local = None
-    pulses: tuple[str, ...] = (heartbeat.address,)
-    if (shared := place.local_store) is not None:  # the ranks exchange their incarnation and their heartbeats
-        shared.set_timeout(timedelta(seconds=_TIMEOUT_S))
-        shared.set(f"pulse/{place.rank}", heartbeat.address)
+    local_group = None
+    heartbeat_addresses: tuple[str, ...] = (heartbeat.address,)
+    local_store = place.local_store
+    if local_store is not None:  # the ranks exchange their incarnation and their heartbeats
+        local_store.set_timeout(timedelta(seconds=_TIMEOUT_S))
+        local_store.set(f"pulse/{place.rank}", heartbeat.address)
         if place.rank == 0:
-            shared.set("life", life)
-        life = shared.get("life").decode()
-        pulses = tuple(shared.get(f"pulse/{rank}").decode() for rank in range(place.ranks))
-        local = DeviceGroup(dist.PrefixStore("local", shared), place.rank, place.ranks)
-        local.outlast_stops()
-    me = EpochMember(slot=place.slot, life=life, pulses=pulses)
-    groups = f"{keys.quorum}groups/"
+            local_store.set("life", incarnation)
+        incarnation = local_store.get("life").decode()
+        heartbeat_addresses = tuple(local_store.get(f"pulse/{rank}").decode() for rank in range(place.ranks))
+        local_group = DeviceGroup(dist.PrefixStore("local", local_store), place.rank, place.ranks)
+        local_group.outlast_stops()
+
+    member = EpochMember(slot=place.slot, life=incarnation, pulses=heartbeat_addresses)
+    groups_prefix = f"{keys.quorum}groups/"
     membership = Membership(
         store.clone(),
         keys.of(Epoch),
-        me,
+        member,
         rank=place.rank,
         timeout_s=timeout_s,
         takes_over=takes_over,
         deletes=keys.base if deletes else "",
-        groups=groups,
+        groups=groups_prefix,
         lost_after_s=lost_after_s,
     )
 
     def open_store(prefix: str) -> RunStore:
-        return RunStore(store.clone(), groups + prefix)
+        return RunStore(store.clone(), groups_prefix + prefix)
 
-    return Replicas(membership, open_store, rules, local=local, secret=read_secret(secret_file), heartbeat=heartbeat)
+    return Replicas(
+        membership, open_store, rules, local=local_group, secret=read_secret(secret_file), heartbeat=heartbeat
+    )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -185,39 +197,52 @@ def connect_replica(
         ConfigError: No store is named, or the address is not that of a lighthouse.
         StoreLost: The store does not answer.
     """
-    run = os.environ.get(RUN, "quorum")
+    run_id = os.environ.get(RUN, "quorum")
     endpoint = os.environ.get(ENDPOINT, "")
-    config = {"timeout": _TIMEOUT_S if connect_s is None else connect_s, **split_conf(os.environ.get(CONF, ""))}
-    lighthouse = "" if endpoint else lighthouse or os.environ.get(LIGHTHOUSE, "")
+    if connect_s is None:
+        connect_s = _TIMEOUT_S
+    config = {"timeout": connect_s, **split_conf(os.environ.get(CONF, ""))}
+    if endpoint:
+        lighthouse = ""
+    elif not lighthouse:
+        lighthouse = os.environ.get(LIGHTHOUSE, "")
     if lighthouse:
         endpoint = joined(*host_and_port(lighthouse, f"{LIGHTHOUSE} or lighthouse_addr"))
         config["is_host"] = "false"
     if not endpoint:
         raise ConfigError(
-            f"neither {LIGHTHOUSE} nor {ENDPOINT} is set. Start lmres lighthouse, and give the first its address."
-            " Or give the second host:port, the same for all replicas: the first replica on that host starts the store"
+            f"neither {LIGHTHOUSE} nor {ENDPOINT} is set. Start lmres lighthouse and set {LIGHTHOUSE} to its address,"
+            f" or set {ENDPOINT} to the same host:port on all replicas; the first replica on that host starts the store"
         )
+
     address = os.environ.get(ADDRESS, address)
-    options = parse_options(endpoint=endpoint, run_id=run, min_nodes=1, max_nodes=2, local_addr=address, config=config)
-    folder = default_state_dir(run_id=run, node_id="replicas")
+    options = parse_options(
+        endpoint=endpoint, run_id=run_id, min_nodes=1, max_nodes=2, local_addr=address, config=config
+    )
+    state_dir = default_state_dir(run_id=run_id, node_id="replicas")
     if options.is_host is not False:  # the store may write there; all processes of this host share it, so it stays
-        folder = prepare_state_dir(folder)
+        state_dir = prepare_state_dir(state_dir)
     try:
-        found = connect(options, client_id=uuid.uuid4().hex, state_dir=folder, heartbeat_timeout_s=None)
+        connection = connect(options, client_id=uuid.uuid4().hex, state_dir=state_dir, heartbeat_timeout_s=None)
     except StoreLost:
         if lighthouse:
-            why = f"no lighthouse has answered at {lighthouse} within {options.timeout_s:g} s"
-            raise NoLighthouse(f"{why}: start lmres lighthouse there, or correct the address") from None
+            raise NoLighthouse(
+                f"no lighthouse responded at {lighthouse} within {options.timeout_s:g} s: "
+                "start lmres lighthouse there, or correct the address"
+            ) from None
         raise
-    settings = settings_of(found.store, lighthouse) if lighthouse else None
-    if settings is not None:
+
+    settings = None
+    if lighthouse:
+        settings = settings_of(connection.store, lighthouse)
         timeout_s = max(_LEAST_SILENCE_S, min(timeout_s, settings.heartbeat_timeout_ms / 1000))
         rules = replace(rules, least=max(rules.least, settings.min_replicas))
+
     replicas = join_replicas(
         place,
-        found.store,
+        connection.store,
         Keys(run=options.run_key),
-        found.address,
+        connection.address,
         rules,
         timeout_s=timeout_s,
         deletes=options.store.type == "etcd" and options.is_host is not False,  # agents pass False, and delete them
@@ -225,17 +250,20 @@ def connect_replica(
         secret_file=options.store.secret_file,
         lost_after_s=options.read_timeout_s,
     )
-    return ReplicaConnection(replicas=replicas, store=found, lighthouse=settings)
+    return ReplicaConnection(replicas=replicas, store=connection, lighthouse=settings)
 
 
 def leave(replicas: Replicas, *, has_failed: bool = False) -> None:
     """End this process's part in the training. A program that ends with an error has not finished."""
     error = sys.exc_info()[1]
-    is_exit = isinstance(error, SystemExit) and not error.code  # on its way through a ``finally``
-    has_finished = not has_failed and (error is None or is_exit) and not hasattr(sys, "last_type")
-    has_finished = has_finished and not replicas.is_new  # it came too late
-    if (session := agent_link.current()) is not None and session.signals is not None:
-        has_finished = has_finished and not session.signals.is_interrupted
+    is_clean_exit = isinstance(error, SystemExit) and not error.code  # on its way through a ``finally``
+    is_raising = error is not None and not is_clean_exit
+    has_uncaught_error = hasattr(sys, "last_type")
+    has_error = has_failed or is_raising or has_uncaught_error
+    has_finished = not has_error and not replicas.is_new  # a new replica came too late
+    session = agent_link.current()
+    if has_finished and session is not None and session.signals is not None:
+        has_finished = not session.signals.is_interrupted
     if has_finished:
         replicas.finish()
     replicas.membership.leave(has_finished=has_finished)

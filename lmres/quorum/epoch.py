@@ -20,6 +20,8 @@ STOPPED_S = 1800.0
 """How long replicas without the newest state wait for the stopped process that has it."""
 MAX_GROUPS = 64
 """The most process groups that a program may have."""
+ANY_SLOT = -1
+"""A replica that joins with this slot gets the lowest free one."""
 
 # -- the next epoch ----------------------------------------------------------------------------------------------------
 
@@ -30,10 +32,10 @@ def joined(epoch: Epoch | None, newcomer: EpochMember) -> Epoch:
     epoch = epoch or Epoch(number=0, members=())
     finished = tuple(slot for slot in epoch.finished if slot != newcomer.slot)  # the last one there has failed
     if newcomer.slot < 0:
-        free = next(slot for slot in range(len(epoch.members) + 1) if slot not in epoch.slots)
-        newcomer = replace(newcomer, slot=free)
-    others = [member for member in epoch.members if member.slot != newcomer.slot]
-    members = tuple(sorted((*others, newcomer), key=lambda m: m.slot))
+        free_slot = next(slot for slot in range(len(epoch.members) + 1) if slot not in epoch.slots)
+        newcomer = replace(newcomer, slot=free_slot)
+    other_members = [member for member in epoch.members if member.slot != newcomer.slot]
+    members = tuple(sorted((*other_members, newcomer), key=lambda member: member.slot))
     return Epoch(number=epoch.number + 1, members=members, finished=finished)
 
 
@@ -47,15 +49,17 @@ def without(epoch: Epoch, life: str, *, has_finished: bool) -> Epoch | None:
         finished = (*epoch.finished, epoch.slots[index])
     else:
         finished = epoch.finished
-    left = tuple(member for member in epoch.members if member.life != life)
-    return replace(epoch, number=epoch.number + 1, members=left, finished=finished)
+    remaining = tuple(member for member in epoch.members if member.life != life)
+    return replace(epoch, number=epoch.number + 1, members=remaining, finished=finished)
 
 
 def leavers(epoch: Epoch, present: Sequence[int]) -> tuple[int, ...]:
     """Return which of the ``present`` members, which have the training state, leave now. One of them must stay, until
     another one has the state. Members are given by their index."""
-    asked = tuple(i for i in present if epoch.members[i].leaves)
-    return asked if len(asked) < len(present) else asked[1:]
+    leaving = tuple(i for i in present if epoch.members[i].leaves)
+    if len(leaving) < len(present):
+        return leaving
+    return leaving[1:]
 
 
 def is_outdated(found: Epoch, known: Epoch) -> bool:
@@ -80,9 +84,9 @@ def has_lost(before: Epoch, now: Epoch) -> bool:
 
 def newcomers(epoch: Epoch, before: Epoch) -> tuple[EpochMember, ...]:
     """Return the members that were not there before, beginning with another one in each epoch."""
-    found = [member for member in epoch.members if before.index(member.life) is None]
-    first = epoch.number % max(1, len(found))
-    return (*found[first:], *found[:first])
+    new_members = [member for member in epoch.members if before.index(member.life) is None]
+    rotation = epoch.number % max(1, len(new_members))
+    return (*new_members[rotation:], *new_members[:rotation])
 
 
 def watched_by(epoch: Epoch, life: str) -> EpochMember | None:
@@ -100,13 +104,19 @@ def newcomer_patience_s(*, has_state: bool, is_reached: bool, has_equal: bool) -
     ``has_equal``: another member that has trained answers."""
     if not is_reached:
         return NEWCOMER_S
-    return STOPPED_S if has_state and not has_equal else 0.0
+    if has_state and not has_equal:
+        return STOPPED_S
+    return 0.0
 
 
 def players(slots: Sequence[int], size: int) -> tuple[int, ...]:
     """Return for each of ``size`` slots the index of the member that plays it: its own member, or the next living
     one."""
-    return tuple(min(range(len(slots)), key=lambda i: (slots[i] - slot) % size) for slot in range(size))
+
+    def next_live_member(slot: int) -> int:
+        return min(range(len(slots)), key=lambda i: (slots[i] - slot) % size)
+
+    return tuple(map(next_live_member, range(size)))
 
 
 # -- a meeting ---------------------------------------------------------------------------------------------------------
@@ -168,15 +178,18 @@ class MemberProgress:
 
     def as_row(self) -> list[int]:
         """Return the fields as numbers. The rows of all members have the same length."""
-        *numbers, finished = astuple(self)
-        return [*numbers, *finished, *[0] * (MAX_GROUPS - len(finished))]
+        *scalars, finished = astuple(self)
+        padding = [0] * (MAX_GROUPS - len(finished))
+        return [*scalars, *finished, *padding]
 
     @staticmethod
     def of(row: Sequence[int]) -> MemberProgress:
         """Return the progress for which ``as_row`` has returned this."""
-        names = (each.name for each in fields(MemberProgress))
-        values = *row[:-MAX_GROUPS], row[-MAX_GROUPS:]
-        return msgspec.convert(dict(zip(names, values, strict=True)), MemberProgress, strict=False)
+        names = (field.name for field in fields(MemberProgress))
+        scalars = row[:-MAX_GROUPS]
+        finished = row[-MAX_GROUPS:]
+        values = dict(zip(names, (*scalars, finished), strict=True))
+        return msgspec.convert(values, MemberProgress, strict=False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -212,17 +225,17 @@ def is_divided(progress: Sequence[MemberProgress]) -> bool:
 
     That happens if all training state is lost while a new replica runs its set-up. Those in the loop must begin again,
     because the others' set-up needs them."""
-    are_in_loop = {each.is_in_loop for each in progress}
-    return len(are_in_loop) > 1 and all(each.holds is not HeldState.TRAINED for each in progress)
+    in_loop_flags = {member.is_in_loop for member in progress}
+    return len(in_loop_flags) > 1 and all(member.holds is not HeldState.TRAINED for member in progress)
 
 
 def is_overtaken(progress: Sequence[MemberProgress]) -> bool:
     """Return whether a ``Manager`` has come with a later step than the members that train. Those began without it.
 
     The stored state of an unchanged program does not count: the others may have gone back on purpose."""
-    trained = [each.step for each in progress if each.holds is HeldState.TRAINED]
-    come = (each.step for each in progress if each.holds in (HeldState.INITIAL, HeldState.ALIKE))
-    return bool(trained) and max(come, default=0) > max(trained)
+    trained_steps = [member.step for member in progress if member.holds is HeldState.TRAINED]
+    joining_steps = (member.step for member in progress if member.holds in (HeldState.INITIAL, HeldState.ALIKE))
+    return bool(trained_steps) and max(joining_steps, default=0) > max(trained_steps)
 
 
 def is_replaceable(holders: Collection[str], newest: Epoch) -> bool:
@@ -235,7 +248,7 @@ def sender_patience_s(progress: Sequence[MemberProgress], least_s: float) -> flo
 
     A state may be slow on all replicas. So a newcomer asks for twice the time after each try, and a member for twice
     the time of the last state that it has handed over."""
-    return min(STOPPED_S, max(least_s, *(each.patience_ms / 1000 for each in progress)))
+    return min(STOPPED_S, max(least_s, *(member.patience_ms / 1000 for member in progress)))
 
 
 def agree(progress: Sequence[MemberProgress]) -> Agreement:
@@ -243,46 +256,62 @@ def agree(progress: Sequence[MemberProgress]) -> Agreement:
 
     Raises StateLost, and ValueError if the programs of the members have not called the same collectives.
     """
-    best = max(each.holds for each in progress)
-    lead = max((each.step for each in progress if each.holds is HeldState.SKIPPING), default=-1)
-    if best is not HeldState.TRAINED and all(each.step < lead for each in progress if each.holds > HeldState.AWAY):
-        return Agreement(hand_overs=(), present=())  # all wait for the member that has the newest state
-    if best is HeldState.ALIKE and max(progress, key=lambda each: (each.step, each.holds)).holds is HeldState.INITIAL:
-        best = HeldState.INITIAL  # it has trained, or loaded a later checkpoint
-    if best is HeldState.NOTHING:
+    best_state = max(member.holds for member in progress)
+    if best_state is not HeldState.TRAINED:
+        skipping_step = max((member.step for member in progress if member.holds is HeldState.SKIPPING), default=-1)
+        if all(member.step < skipping_step for member in progress if member.holds > HeldState.AWAY):
+            return Agreement(hand_overs=(), present=())  # all wait for the member that has the newest state
+    if best_state is HeldState.ALIKE:
+        most_advanced = max(progress, key=lambda member: (member.step, member.holds))
+        if most_advanced.holds is HeldState.INITIAL:
+            best_state = HeldState.INITIAL  # it has trained, or loaded a later checkpoint
+    if best_state is HeldState.NOTHING:
         raise StateLost(
-            "no replica is left that has the training state: the program starts again, from its own checkpoint if"
+            "no replica is left that has the training state; the program must restart, from its own checkpoint if"
             " it has one"
         )
-    able = [i for i, each in enumerate(progress) if each.holds is best]
-    newest_step = max(progress[i].step for i in able)
-    if best is HeldState.INITIAL:
-        able = [next(i for i in able if progress[i].step == newest_step)]
-    elif best is not HeldState.TRAINED:
-        able = [i for i in able if progress[i].step == newest_step]
-    receivers = tuple(i for i in range(len(progress)) if i not in able and progress[i].holds > HeldState.AWAY)
-    orders = _hand_overs({i: progress[i].finished for i in able})
-    newest = tuple(map(max, zip(*(progress[i].finished for i in able), strict=True)))
-    senders = [i for i in able if progress[i].can_give and progress[i].finished == newest]
-    if not receivers or not senders:
-        return Agreement(hand_overs=orders, present=tuple(able))
-    sender = senders[0]
-    far = tuple(i for i in receivers if progress[sender].holds is HeldState.TRAINED and progress[i].is_far)
-    near = tuple(i for i in receivers if i not in far)
-    return Agreement(hand_overs=orders, present=tuple(sorted((*able, *near))), sender=sender, receivers=near, far=far)
+
+    up_to_date = [i for i, member in enumerate(progress) if member.holds is best_state]
+    if best_state is not HeldState.TRAINED:
+        newest_step = max(progress[i].step for i in up_to_date)
+        up_to_date = [i for i in up_to_date if progress[i].step == newest_step]
+    if best_state is HeldState.INITIAL:
+        up_to_date = up_to_date[:1]
+
+    finished_units = {i: progress[i].finished for i in up_to_date}
+    transfers = _hand_overs(finished_units)
+    max_finished = tuple(max(counts) for counts in zip(*finished_units.values(), strict=True))
+    donors = [i for i in up_to_date if progress[i].can_give and progress[i].finished == max_finished]
+    receivers = [i for i, member in enumerate(progress) if i not in up_to_date and member.holds > HeldState.AWAY]
+    if not receivers or not donors:
+        return Agreement(hand_overs=transfers, present=tuple(up_to_date))
+
+    donor = donors[0]
+    variable_receivers: tuple[int, ...] = ()
+    if progress[donor].holds is HeldState.TRAINED:
+        variable_receivers = tuple(i for i in receivers if progress[i].is_far)
+    state_receivers = tuple(i for i in receivers if i not in variable_receivers)
+    return Agreement(
+        hand_overs=transfers,
+        present=tuple(sorted((*up_to_date, *state_receivers))),
+        sender=donor,
+        receivers=state_receivers,
+        far=variable_receivers,
+    )
 
 
 def _hand_overs(finished: Mapping[int, tuple[int, ...]]) -> tuple[ResultTransfer, ...]:
     """Return which results must be handed on before interrupted units are done again."""
-    found = []
+    transfers = []
     for group, counts in enumerate(zip(*finished.values(), strict=True)):
-        newest = max(counts)
-        behind = tuple(i for i, numbers in finished.items() if numbers[group] < newest)
-        if min(counts) < newest - 1:
+        max_count = max(counts)
+        behind = tuple(i for i, member_counts in finished.items() if member_counts[group] < max_count)
+        if min(counts) < max_count - 1:
             raise ValueError(
-                f"process group {group}: the replicas have finished {counts} collectives, and may differ by one only"
+                f"process group {group}: the replicas completed {counts} collectives, but may differ by one only; "
+                "check that all replicas call the same collectives"
             )
         if behind:
-            sender = next(i for i, numbers in finished.items() if numbers[group] == newest)
-            found.append(ResultTransfer(group=group, sender=sender, receivers=behind))
-    return tuple(found)
+            sender = next(i for i, member_counts in finished.items() if member_counts[group] == max_count)
+            transfers.append(ResultTransfer(group=group, sender=sender, receivers=behind))
+    return tuple(transfers)

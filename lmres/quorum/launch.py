@@ -19,25 +19,29 @@ _ATTACH = "lmres.quorum.transparent.worker:attach"
 
 def check_nodes(options: AgentOptions, quorum: Quorum) -> None:
     """Raise ConfigError if the policy needs other numbers of nodes than those of the run."""
-    nodes = options.min_nodes
-    size = quorum.replica_nodes
+    min_nodes = options.min_nodes
+    replica_nodes = quorum.replica_nodes
     if options.elastic_min_nodes is not None:
         raise ConfigError("elastic_min_nodes needs mode: restart. In quorum mode, use quorum.world: dynamic instead")
-    if nodes % size:
+    if min_nodes % replica_nodes:
         raise ConfigError(
-            f"--nnodes: found {nodes} as the least number, which is no multiple of quorum.replica_nodes ({size})"
+            f"--nnodes: found {min_nodes} as the minimum; expected a multiple of quorum.replica_nodes ({replica_nodes})"
         )
-    most = (nodes if quorum.world == "fixed" else options.max_nodes) // size
-    if quorum.min_replicas > most:
-        raise ConfigError(f"quorum.min_replicas: found {quorum.min_replicas}, but --nnodes allows at most {most}")
+
+    max_active_nodes = min_nodes if quorum.world == "fixed" else options.max_nodes
+    max_replicas = max_active_nodes // replica_nodes
+    if quorum.min_replicas > max_replicas:
+        raise ConfigError(
+            f"quorum.min_replicas: found {quorum.min_replicas}, but --nnodes allows at most {max_replicas}"
+        )
 
 
 def replica_env(options: AgentOptions, policy: Policy, address: str, group: int) -> dict[str, str]:
     """Return the variables that make the workers of this group one replica. ``address``: that of this host."""
     quorum = policy.quorum
-    first = dict.fromkeys(("LMRES_RESUME_STEP", "LM_RESILIENCY_TORCHRUN_CHECKPOINT_STEP"), "0")  # the loop begins anew
+    step_zero_env = {"LMRES_RESUME_STEP": "0", "LM_RESILIENCY_TORCHRUN_CHECKPOINT_STEP": "0"}  # the loop begins anew
     if quorum.world == "dynamic":
-        return first | {
+        return step_zero_env | {
             ENDPOINT: options.endpoint,
             CONF: conf_of_replicas(options),
             ADDRESS: address,
@@ -45,11 +49,13 @@ def replica_env(options: AgentOptions, policy: Policy, address: str, group: int)
             "REPLICA_GROUP_ID": str(group),
             "NUM_REPLICA_GROUPS": str(options.max_nodes // quorum.replica_nodes),
         }
+
     policy = replace(policy, observe=replace(policy.observe, webhook=None))  # it may be secret
     settings = ReplicaSettings(options.run_key, options.store, address, options.ports, policy)
-    value = f"{_ATTACH} {msgspec.json.encode(settings).decode()}"
-    starts_itself = policy.workers.resume == "env"  # only then the program may know the stored step
-    return {REPLICA_VARIABLE: value, **({} if starts_itself else first)}
+    env = {REPLICA_VARIABLE: f"{_ATTACH} {msgspec.json.encode(settings).decode()}"}
+    if policy.workers.resume != "env":  # only with "env" the program may know the stored step
+        env.update(step_zero_env)
+    return env
 
 
 def conf_of_replicas(options: AgentOptions) -> str:
@@ -57,4 +63,7 @@ def conf_of_replicas(options: AgentOptions) -> str:
     conf = {**options.store.conf, "is_host": "false", "read_timeout": str(options.read_timeout_s)}
     if options.ports != ANY:
         conf["ports"] = "{}-{}".format(*options.ports)
-    return ",".join(f"{key}={escaped(value) if key in PATH_KEYS else value}" for key, value in conf.items())
+    for key, value in conf.items():
+        if key in PATH_KEYS:
+            conf[key] = escaped(value)
+    return ",".join(f"{key}={value}" for key, value in conf.items())

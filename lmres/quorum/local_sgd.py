@@ -18,6 +18,7 @@ from lmres.quorum.collectives.reductions import local_part, sharded_like
 from lmres.quorum.collectives.works import LaterWork
 from lmres.quorum.manager import Manager
 
+_DEFAULT_BUCKET_MB = 1024
 _Self = TypeVar("_Self", bound="_AfterStep")
 
 
@@ -80,8 +81,10 @@ class LocalSGD(_AfterStep):
         self._manager.start_quorum()
         parameters = list(self._model.parameters())
         means = [extract_local_tensor(parameter) for parameter in parameters]
-        for work in [self._manager.allreduce(mean) for mean in means]:
+        works = [self._manager.allreduce(mean) for mean in means]
+        for work in works:
             work.wait()
+
         if self._manager.should_commit():
             for parameter, mean in zip(parameters, means, strict=True):
                 local_part(parameter).copy_(mean)
@@ -107,7 +110,9 @@ class _Fragment:
 
     def pairs(self) -> list[tuple[torch.Tensor, torch.Tensor]]:
         """Return each local parameter with the global one. An optimizer may give the first new memory."""
-        return [(local_part(each), self.original_parameters[name]) for name, each in self.model.named_parameters()]
+        return [
+            (local_part(parameter), self.original_parameters[name]) for name, parameter in self.model.named_parameters()
+        ]
 
 
 class DiLoCo(_AfterStep):
@@ -148,38 +153,52 @@ class DiLoCo(_AfterStep):
         fragment_sync_delay: int = 0,
         fragment_update_alpha: float = 0.0,
     ) -> None:
-        parts = len(model_fragments)
+        num_fragments = len(model_fragments)
         if isinstance(outer_optimizer, Sequence):
-            outer = list(outer_optimizer)
+            outer_optimizers = list(outer_optimizer)
         else:
-            outer = [outer_optimizer] * parts
-        if len(outer) != parts:
-            raise ValueError(f"{parts} fragments need one outer optimizer or {parts}, found {len(outer)}")
+            outer_optimizers = [outer_optimizer] * num_fragments
+        if len(outer_optimizers) != num_fragments:
+            raise ValueError(
+                f"{num_fragments} fragments need one outer optimizer or {num_fragments}, found {len(outer_optimizers)}"
+            )
         if manager._use_async_quorum:
             raise ValueError("DiLoCo needs Manager(use_async_quorum=False)")
-        if sync_every < parts or sync_every % parts:
-            raise ValueError(f"sync_every must be a multiple of the number of fragments ({parts}), found {sync_every}")
-        if not 0 <= fragment_sync_delay < sync_every // parts:
-            raise ValueError(f"fragment_sync_delay must be below {sync_every // parts}, found {fragment_sync_delay}")
+        if sync_every < num_fragments or sync_every % num_fragments:
+            raise ValueError(
+                f"sync_every must be a multiple of the number of fragments ({num_fragments}), found {sync_every}"
+            )
+        if not 0 <= fragment_sync_delay < sync_every // num_fragments:
+            raise ValueError(
+                f"fragment_sync_delay must be below {sync_every // num_fragments}, found {fragment_sync_delay}"
+            )
         if not 0 <= fragment_update_alpha <= 1:
             raise ValueError(f"fragment_update_alpha must be from 0 to 1, found {fragment_update_alpha}")
+
         super().__init__(manager, inner_optimizer)
-        self._every = sync_every // parts
+        self._every = sync_every // num_fragments
         self._delay = fragment_sync_delay
-        self._bucket_bytes = (bucket_cap_mb or 1024) * 2**20 if use_bucketization else 0
+        self._bucket_bytes = 0
+        if use_bucketization:
+            self._bucket_bytes = (bucket_cap_mb or _DEFAULT_BUCKET_MB) * 2**20
         self._alpha = fragment_update_alpha
         self._quantizes = should_quantize
         self._gradients: list[torch.Tensor] = []
         self._buckets: list[tuple[list[torch.Tensor], torch.Tensor, LaterWork]] = []
         self._fragments: list[_Fragment] = []
+
         device = torch.device(backup_device or "cpu")
         if pin_memory and device.type == "cpu":
-            like = on_host_like
+            allocate_like = on_host_like
         else:
-            like = partial(torch.empty_like, device=device)
-        for i, (model, optimizer) in enumerate(zip(model_fragments, outer, strict=True)):
-            copies = {name: like(local_part(each)).copy_(local_part(each)) for name, each in model.named_parameters()}
-            self._fragments.append(fragment := _Fragment(model, optimizer, copies))
+            allocate_like = partial(torch.empty_like, device=device)
+        for i, (model, optimizer) in enumerate(zip(model_fragments, outer_optimizers, strict=True)):
+            global_params = {}
+            for name, parameter in model.named_parameters():
+                shard = local_part(parameter)
+                global_params[name] = allocate_like(shard).copy_(shard)
+            fragment = _Fragment(model, optimizer, global_params)
+            self._fragments.append(fragment)
             manager.register_state_dict_fn(f"fragment {i}", fragment.load, fragment.state)
 
     def _after_step(self) -> None:
@@ -196,10 +215,13 @@ class DiLoCo(_AfterStep):
 
     def _start_average(self, fragment: _Fragment) -> None:
         """Start to average how far the replicas have moved since the last average."""
-        self._gradients = [common.to(own.device) - own for own, common in fragment.pairs()]
+        self._gradients = [
+            global_param.to(local_param.device) - local_param for local_param, global_param in fragment.pairs()
+        ]
         for bucket in _take_tensors(self._gradients, self._bucket_bytes):
             flat = _flatten_dense_tensors(bucket)
-            self._buckets.append((bucket, flat, self._manager.allreduce(flat, should_quantize=self._quantizes)))
+            work = self._manager.allreduce(flat, should_quantize=self._quantizes)
+            self._buckets.append((bucket, flat, work))
 
     def _outer_step(self, fragment: _Fragment) -> None:
         """Step from the global parameters along the mean, and mix in the local ones."""
@@ -207,17 +229,22 @@ class DiLoCo(_AfterStep):
         while self._buckets:
             bucket, flat, work = self._buckets.pop(0)
             work.wait()
-            for gradient, mean in zip(bucket, flat.split([each.numel() for each in bucket]), strict=True):
+            sizes = [gradient.numel() for gradient in bucket]
+            for gradient, mean in zip(bucket, flat.split(sizes), strict=True):
                 gradient.copy_(mean.view_as(gradient))
         for parameter in fragment.model.parameters():
             parameter.grad = sharded_like(parameter, self._gradients.pop(0))
-        former = [own.clone() for own, _ in fragment.pairs()] if self._alpha else []
-        for own, common in fragment.pairs():
-            own.copy_(common)
+
+        local_backups = []
+        if self._alpha:
+            local_backups = [local_param.clone() for local_param, _ in fragment.pairs()]
+        for local_param, global_param in fragment.pairs():
+            local_param.copy_(global_param)
+
         if self._manager.should_commit():
             fragment.outer.step()
-            for own, common in fragment.pairs():
-                common.copy_(own)
-            for (own, _), before in zip(fragment.pairs(), former, strict=False):
-                own.lerp_(before, self._alpha)
+            for local_param, global_param in fragment.pairs():
+                global_param.copy_(local_param)
+            for (local_param, _), backup in zip(fragment.pairs(), local_backups, strict=False):
+                local_param.lerp_(backup, self._alpha)
         fragment.outer.zero_grad()

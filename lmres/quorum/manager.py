@@ -18,6 +18,7 @@ from typing import Any, Protocol, TypeVar
 
 import torch
 import torch.distributed as dist
+from typing_extensions import deprecated
 
 from lmres.adapters.replica.manager_snapshots import ManagerSnapshots, leave_state_to_manager
 from lmres.adapters.runtime import agent_link
@@ -35,7 +36,7 @@ from lmres.quorum.collectives.works import LaterWork
 from lmres.quorum.endpoint import connect_replica, leave, place_of
 from lmres.quorum.epoch import HeldState
 from lmres.quorum.manager_state import GivenTransport, ManagerState
-from lmres.quorum.process_group import TIMEOUT, ProcessGroup, ProcessGroupNCCL, unwrapped
+from lmres.quorum.process_group import TIMEOUT, ProcessGroup, ProcessGroupGloo, ProcessGroupNCCL, unwrapped
 from lmres.system.time_limit import TimeLimit
 
 log = logging.getLogger("lmres")
@@ -142,19 +143,14 @@ class Manager:
         max_retries: int | None = None,
         quorum_retries: int = 0,
     ) -> None:
-        kind = type(pg).__name__
-        transport_kind = type(checkpoint_transport).__name__
-        if pg is not None and not isinstance(pg, ProcessGroup):
-            raise ConfigError(f"pg must be a lmres.quorum.ProcessGroupGloo or ProcessGroupNCCL, found {kind}")
-        if WorldSizeMode(world_size_mode) is not WorldSizeMode.DYNAMIC:
-            raise ConfigError("world_size_mode must be DYNAMIC: all living replicas count")
-        if checkpoint_transport is not None and not isinstance(checkpoint_transport, CheckpointTransport):
-            raise ConfigError(f"checkpoint_transport {transport_kind} must be a CheckpointTransport")
-        needless = {"port": port, "heartbeat_interval": heartbeat_interval, "quorum_retries": quorum_retries or None}
-        if names := ", ".join(name for name, value in needless.items() if value is not None):
-            log.warning("Manager does not use %s: the replicas watch each other, and need no server", names)
-        if (worker := agent_link.current()) is not None:
+        _check_arguments(pg, world_size_mode, checkpoint_transport)
+        _warn_of_unused_arguments(
+            port=port, heartbeat_interval=heartbeat_interval, quorum_retries=quorum_retries or None
+        )
+        worker = agent_link.current()
+        if worker is not None:
             leave_state_to_manager(worker)
+
         self._pg = pg
         self._transport = checkpoint_transport
         self._use_async_quorum = use_async_quorum
@@ -163,6 +159,7 @@ class Manager:
         self._initial = HeldState.INITIAL if init_sync else HeldState.ALIKE
         self._max_retries = max_retries
         self._skipped = 0
+
         if pg is None:
             uses_nccl = torch.cuda.is_available()
         else:
@@ -180,7 +177,10 @@ class Manager:
         )
         self.replicas = self._connection.replicas
         lighthouse = self._connection.lighthouse
-        self._join_s = JOIN_S if lighthouse is None else max(JOIN_S, lighthouse.join_timeout_ms / 1000)
+        self._join_s = JOIN_S
+        if lighthouse is not None:
+            self._join_s = max(JOIN_S, lighthouse.join_timeout_ms / 1000)
+
         self._state = ManagerState(self._give_way, self._carrier())
         if load_state_dict is not None and state_dict is not None:
             self.register_state_dict_fn("default", load_state_dict, state_dict)
@@ -195,28 +195,43 @@ class Manager:
         """Held while the ranks begin or end a step, in which all must see the same errors."""
         self.assigner: Assigner | None = None
         """Assigns the samples, if the program's sampler knows this manager."""
-        group = unwrapped(pg)
-        if lighthouse is not None:
-            limit_s = (TIMEOUT if group is None else group.timeout or TIMEOUT).total_seconds() + self._join_s
-            self.replicas.threads.start(lambda: self._skip_when_overdue(limit_s), "lmres-overdue")
-        elif group is not None and group.timeout is not TIMEOUT:  # the program has chosen it
-            log.warning("without a lighthouse, Manager does not use the timeout of its group: only agents end a hang")
+
+        self._apply_group_timeout(unwrapped(pg))
         atexit.register(self.shutdown)
 
-    def _carrier(self) -> GivenTransport | None:
-        given = self._transport
-        pg = unwrapped(given.pg if isinstance(given, PGTransport) else self._pg)
-        if isinstance(given, PGTransport) and pg is None:
+    def _apply_group_timeout(self, group: ProcessGroupGloo | None) -> None:
+        """Limit how long the other replicas wait for this one. This needs a lighthouse."""
+        if self._connection.lighthouse is not None:
+            group_timeout = TIMEOUT
+            if group is not None and group.timeout:
+                group_timeout = group.timeout
+            limit_s = group_timeout.total_seconds() + self._join_s
+            self.replicas.threads.start(lambda: self._skip_when_overdue(limit_s), "lmres-overdue")
+        elif group is not None and group.timeout is not TIMEOUT:  # the program has chosen it
             log.warning(
-                "Manager does not use checkpoint_transport: its group is no ProcessGroupGloo or ProcessGroupNCCL"
+                "without a lighthouse, Manager does not use the timeout of its process group; "
+                "hangs are only detected if the program runs under lmres agents"
             )
+
+    def _carrier(self) -> GivenTransport | None:
+        transport = self._transport
+        if transport is None:
             return None
-        if given is None:
-            return None
-        return GivenTransport(given, pg, self.replicas.hand_over, self._timeout_s)
+
+        if isinstance(transport, PGTransport):
+            pg = unwrapped(transport.pg)
+            if pg is None:
+                log.warning(
+                    "Manager does not use checkpoint_transport, because its process group is not a ProcessGroupGloo or "
+                    "ProcessGroupNCCL; using the built-in transport instead"
+                )
+                return None
+        else:
+            pg = unwrapped(self._pg)
+        return GivenTransport(transport, pg, self.replicas.hand_over, self._timeout_s)
 
     def _give_way(self, error: Exception) -> None:
-        log.warning("%s, so this one skips its step; the next one begins with the newest state", error)
+        log.warning("%s; this replica skips the current step and loads the newest state before the next one", error)
         self._error = error
 
     @property
@@ -241,21 +256,27 @@ class Manager:
                 limit.restart()
             elif limit.is_over():
                 with replicas.presence.replaced() as is_away:
-                    waits = not is_away and (units.begun > finished or replicas.training_step() is None)
+                    is_waiting = not is_away and (units.begun > finished or replicas.training_step() is None)
                 store = connector.open_store(f"{connector.seen}/{replicas.rank}/")
                 key = f"overdue/{finished + 1}"
                 with contextlib.suppress(RuntimeError), contextlib.closing(store):  # a lost store is reported elsewhere
-                    if waits:
+                    if is_waiting:
                         store.set(key, "")
                     if is_away and store.check([key]) and units.finished == finished:
-                        error = TimeoutError(f"the other replicas have waited {limit_s:g} s for this one")
-                        log.warning("%s. They go on, and it gets their state when its next step begins", error)
+                        error = TimeoutError(f"the other replicas waited {limit_s:g} s for this replica")
+                        log.warning("%s; they continue without it, and it loads their state at its next step", error)
                         self.report_error(error)
                         limit.restart()
 
     def assign_with(self, assigner: Assigner) -> None:
         """Count the samples of each step with this object. ``DistributedSampler`` calls it; programs do not."""
         self.assigner = assigner
+
+    @property
+    @deprecated("Manager.dealer is deprecated; use Manager.assigner instead")
+    def dealer(self) -> Assigner | None:
+        """Deprecated alias of ``assigner``."""
+        return self.assigner
 
     # -- the program's state -------------------------------------------------------------------------------------------
 
@@ -276,7 +297,7 @@ class Manager:
             ValueError: The key is in use.
         """
         if key in self._state.parts:
-            raise ValueError(f"the state {key!r} is registered already")
+            raise ValueError(f"a state dict function is already registered under the key {key!r}")
         self._state.parts[key] = load_state_dict, state_dict
 
     def set_state_dict_fns(self, load_state_dict: Callable[[Any], None], state_dict: Callable[[], object]) -> None:
@@ -334,21 +355,27 @@ class Manager:
         """
         if shrink_only or not allow_heal:
             raise ConfigError(
-                "start_quorum does not support shrink_only=True and allow_heal=False: replicas always join"
+                "start_quorum does not support shrink_only=True or allow_heal=False: new replicas can always join"
             )
         if self._phase is _Phase.SHUT_DOWN:
-            raise ProgramError("this Manager has been shut down: create a new one to take part again")
-        limit_s = self._quorum_s if timeout is None else timeout.total_seconds()
+            raise ProgramError("this Manager has been shut down; create a new one to rejoin the quorum")
+
+        timeout_s = self._quorum_s if timeout is None else timeout.total_seconds()
         self._state.optimizer = getattr(self.first, "optim", None)
         with self._deciding:
-            has_failed = not self._has_joined or self._timed_out is not None or bool(self._share_error()[0])
+            if not self._has_joined or self._timed_out is not None:
+                has_failed = True
+            else:
+                (any_rank_failed,) = self._share_error()
+                has_failed = bool(any_rank_failed)
             if has_failed:
                 self._error = None
                 self._timed_out = None
+
             self.replicas.contributors.begin_step()
-            what = f"a quorum, which needs {self.replicas.rules.least} replicas"
+            waiting_for = f"a quorum, which needs {self.replicas.rules.least} replicas"
             try:
-                with self.replicas.connector.deadline.within(limit_s, what):
+                with self.replicas.connector.deadline.within(timeout_s, waiting_for):
                     if self._has_joined:
                         self._begin_step(has_failed=has_failed)
                     else:
@@ -361,10 +388,11 @@ class Manager:
         replicas = self.replicas
         state = self._state
         if has_failed and replicas.is_new:
-            if (received := replicas.come_back(state.step)) is not None:
+            received = replicas.come_back(state.step)
+            if received is not None:
                 self._load(received)
             elif replicas.connector.is_last:
-                log.warning("the other replicas have finished, so this one goes on alone from step %d", state.step)
+                log.warning("the other replicas finished training; continuing alone from step %d", state.step)
             if self._snapshots is not None:
                 self._snapshots.counter.reached(state.step)
             replicas.wait_for_enough(state.step)
@@ -382,20 +410,21 @@ class Manager:
         if self._phase is _Phase.JOINING:
             received = replicas.come_back(state.step)
         else:
-            holds = self._initial
+            held_state = self._initial
             worker = agent_link.current()
             if worker is not None and worker.managed is not None and state.parts:
                 self._snapshots = ManagerSnapshots(worker, state.save, replicas.ranks.max_of)
                 if self._snapshots.load(state.step, state.load):
-                    holds = HeldState.ALIKE  # with STORED it would train on alone after the others have finished
+                    held_state = HeldState.ALIKE  # with STORED it would train on alone after the others have finished
             self._phase = _Phase.JOINING
             has_lighthouse = self._connection.lighthouse is not None
-            received = replicas.enter(Entering(holds=holds), state.step, may_begin_anew=has_lighthouse)
+            received = replicas.enter(Entering(holds=held_state), state.step, may_begin_anew=has_lighthouse)
+
         self._phase = _Phase.JOINED
         if received is not None:
             self._load(received)
         elif len(replicas.slots) == 1:  # the others may have finished the training while this one was away
-            log.warning("no other replica trains, so this one begins with its own state, at step %d", state.step)
+            log.warning("no other replica is training; starting from this replica's own state at step %d", state.step)
         if self._snapshots is not None:
             self._snapshots.begin(state.step, is_late=replicas.is_late)
 
@@ -438,9 +467,12 @@ class Manager:
         self.wait_quorum()
         is_mean = reduce_op == dist.ReduceOp.AVG
         if is_mean and not tensor.is_floating_point():
-            raise ValueError(f"a mean needs a floating point tensor, found {tensor.dtype}")
-        if should_quantize and not (tensor.is_floating_point() and (is_mean or reduce_op == dist.ReduceOp.SUM)):
-            raise ValueError(f"should_quantize needs a mean or sum of floats, found {reduce_op} of {tensor.dtype}")
+            raise ValueError(f"allreduce with ReduceOp.AVG needs a floating point tensor, found {tensor.dtype}")
+        if should_quantize:
+            is_mean_or_sum = is_mean or reduce_op == dist.ReduceOp.SUM
+            if not tensor.is_floating_point() or not is_mean_or_sum:
+                raise ValueError(f"should_quantize needs a mean or sum of floats, found {reduce_op} of {tensor.dtype}")
+
         if in_backward():  # torch waits for the results of hooks where only C++ code runs
             torch.autograd.Variable._execution_engine.queue_callback(self.reductions.finish)
         return self.reductions.start(
@@ -449,7 +481,7 @@ class Manager:
                 options=reducing(dist.ReduceOp.SUM if is_mean else reduce_op),
                 restore=(lambda: None) if should_quantize else restorer(tensor),
                 is_quantized=should_quantize and tensor.numel() > 0,
-                scale=lambda living: 1.0 / living if is_mean else 1.0,
+                scale=lambda num_replicas: 1.0 / num_replicas if is_mean else 1.0,
                 answer=LaterWork([tensor], self.reductions.finish),
                 value=tensor,
             )
@@ -475,20 +507,26 @@ class Manager:
         if self.assigner is not None and self._error is None:
             self.assigner.check_counted()
         self.wait_quorum()
-        limit_s = None if timeout is None else timeout.total_seconds()
+        timeout_s = None if timeout is None else timeout.total_seconds()
         try:
-            with self.replicas.connector.deadline.within(limit_s, "the end of the step"):
+            with self.replicas.connector.deadline.within(timeout_s, "the end of the step"):
                 is_complete = self.is_complete()
         except TimeoutError as error:
             self._error = error
             self.shutdown()
             raise
-        self._skipped = 0 if is_complete else self._skipped + 1
+
+        if is_complete:
+            self._skipped = 0
+        else:
+            self._skipped += 1
         if self._max_retries is not None and self._skipped > self._max_retries:
-            why = f"should_commit failed {self._skipped} times in a row, more than max_retries={self._max_retries}"
-            raise ProgramError(why) from self._error
+            raise ProgramError(
+                f"should_commit failed {self._skipped} times in a row, more than max_retries={self._max_retries}"
+            ) from self._error
         if not is_complete:
             return False
+
         self.replicas.stop_giving()
         self._state.count_step(self.num_participants())
         if self._snapshots is not None:
@@ -515,21 +553,31 @@ class Manager:
             if self._error is not None:
                 self._skip_step()
             self.reductions.finish()
+
             changes = self.replicas.contributors.changes
-            digest = zlib.crc32(repr(changes).encode())
-            skips, most, least = self._share_error(*((digest, -digest) if changes else (_NO_DIGEST, _NO_DIGEST)))
-        return not skips and most <= -least
+            if changes:
+                digest = zlib.crc32(repr(changes).encode())
+                signed_digests = (digest, -digest)
+            else:
+                signed_digests = (_NO_DIGEST, _NO_DIGEST)
+            any_rank_failed, max_digest, max_negated_digest = self._share_error(*signed_digests)
+        min_digest = -max_negated_digest
+        return not any_rank_failed and max_digest <= min_digest
 
     def _share_error(self, *values: int) -> list[int]:
         """Skip the step if a rank of this replica has an error. Return whether one has, and the maximum of each value
         over the ranks."""
-        if has_error := self._error is not None:
+        has_error = self._error is not None
+        if has_error:
             self._skip_step()
-        found = self.replicas.ranks.max_of(has_error, *values, meets=not has_error)
-        if found[0]:
-            self._error = self._error or ProgramError("another rank of this replica has reported an error")
+
+        maxima = self.replicas.ranks.max_of(has_error, *values, meets=not has_error)
+        any_rank_failed = maxima[0]
+        if any_rank_failed:
+            if not self._error:
+                self._error = ProgramError("another rank of this replica reported an error")
             self._skip_step()
-        return found
+        return maxima
 
     def report_error(self, e: Exception) -> None:
         """Report that this replica has computed something wrong. One rank is enough, and any thread may call it.
@@ -574,26 +622,26 @@ class Manager:
         Returns:
             A future that never fails, with the value of ``fut`` or ``default``.
         """
-        limit_s = self._timeout_s if timeout is None else timeout.total_seconds()
+        timeout_s = self._timeout_s if timeout is None else timeout.total_seconds()
         wrapped: torch.futures.Future[_T] = torch.futures.Future()
-        is_first = threading.Lock()
+        once = threading.Lock()
 
-        def end(_: object = None) -> None:
+        def complete(_: object = None) -> None:
             timer.cancel()
-            if is_first.acquire(blocking=False):
+            if once.acquire(blocking=False):
                 try:
                     if not fut.done():
-                        raise TimeoutError(f"a future has timed out after {limit_s:g} s")
+                        raise TimeoutError(f"the future passed to wrap_future timed out after {timeout_s:g} s")
                     value = fut.value()
                 except Exception as error:
                     self.report_error(error)
                     value = default
                 wrapped.set_result(value)
 
-        timer = threading.Timer(limit_s, end)
+        timer = threading.Timer(timeout_s, complete)
         timer.daemon = True
         timer.start()
-        fut.add_done_callback(end)
+        fut.add_done_callback(complete)
         return wrapped
 
     # -- numbers -------------------------------------------------------------------------------------------------------
@@ -624,7 +672,9 @@ class Manager:
     def is_participating(self) -> bool:
         """Return whether the gradients of this replica count in this step. They do not if it skips the step, or if a
         ``DistributedSampler`` with this manager has no sample left for it."""
-        return self._has_joined and self._error is None and not (self.assigner is not None and self.assigner.is_idle)
+        if not self._has_joined or self._error is not None:
+            return False
+        return self.assigner is None or not self.assigner.is_idle
 
     def shutdown(self, wait: bool = True) -> None:
         """Leave the training. Call it on all ranks; the end of the program calls it too. A second call does nothing.
@@ -635,12 +685,12 @@ class Manager:
         Args:
             wait: Let the transfers of ``checkpoint_transport`` end that have begun.
         """
-        phase, self._phase = self._phase, _Phase.SHUT_DOWN
-        if phase is _Phase.SHUT_DOWN:
+        previous_phase, self._phase = self._phase, _Phase.SHUT_DOWN
+        if previous_phase is _Phase.SHUT_DOWN:
             return
         if self._snapshots is not None:
             self._snapshots.counter.count()
-        if phase is _Phase.NEW:
+        if previous_phase is _Phase.NEW:
             self.replicas.membership.close()
             self.replicas.stop()
         else:
@@ -650,11 +700,30 @@ class Manager:
             self._transport.shutdown(wait=wait)
 
 
+def _check_arguments(pg: object, world_size_mode: WorldSizeMode, checkpoint_transport: object) -> None:
+    """Raise ConfigError if one of these arguments of ``Manager`` is not supported."""
+    if pg is not None and not isinstance(pg, ProcessGroup):
+        raise ConfigError(f"pg must be a lmres.quorum.ProcessGroupGloo or ProcessGroupNCCL, found {type(pg).__name__}")
+    if WorldSizeMode(world_size_mode) is not WorldSizeMode.DYNAMIC:
+        raise ConfigError("world_size_mode must be DYNAMIC: gradients are always averaged over all live replicas")
+    if checkpoint_transport is not None and not isinstance(checkpoint_transport, CheckpointTransport):
+        raise ConfigError(f"checkpoint_transport {type(checkpoint_transport).__name__} must be a CheckpointTransport")
+
+
+def _warn_of_unused_arguments(**arguments: object) -> None:
+    """Warn that these torchft arguments are ignored, unless they are None."""
+    names = ", ".join(name for name, value in arguments.items() if value is not None)
+    if names:
+        log.warning("Manager does not use %s: replicas monitor each other directly, without a manager server", names)
+
+
 def _seconds(variable: str, given: timedelta | None) -> float | None:
     """Return a timeout. As in torchft, the variable comes first. Raises ConfigError."""
     if text := os.environ.get(variable, "").strip():
-        found = number(text, "s")
-        if found is None or found <= 0:
+        seconds = number(text, "s")
+        if seconds is None or seconds <= 0:
             raise ConfigError(f"{variable}: found {shown(text)}; allowed: seconds, more than 0")
-        return found
-    return None if given is None else given.total_seconds()
+        return seconds
+    if given is None:
+        return None
+    return given.total_seconds()

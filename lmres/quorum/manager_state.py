@@ -59,27 +59,40 @@ class ManagerState(ReplicatedProgram):
 
     def save(self) -> tuple[object, ...]:
         parts = {key: save() for key, (_, save) in self.parts.items()}
-        rates = (group.get("lr") for group in self._param_groups())
-        return self.counters(), parts, *(float(rate) if isinstance(rate, float) else None for rate in rates)
+        learning_rates = []
+        for group in self._param_groups():
+            rate = group.get("lr")
+            learning_rates.append(float(rate) if isinstance(rate, float) else None)
+        return self.counters(), parts, *learning_rates
 
     def load(self, state: Any) -> None:
         """Set what ``save`` has returned. Formats 8 and older have no rates. Raises ConfigError."""
         if isinstance(state, dict):
-            raise ConfigError("another replica has a checkpoint_transport, but this one has none: give all the same")
-        counters, parts, *rates = state
+            raise ConfigError(
+                "another replica has a checkpoint_transport, but this one has none; use the same on all replicas"
+            )
+        counters, parts, *learning_rates = state
         if missing := self.parts.keys() - parts.keys():
-            raise ConfigError(f"the state that this replica takes over has only {sorted(parts)}, not {sorted(missing)}")
+            raise ConfigError(
+                f"the state to restore has only {sorted(parts)}, not {sorted(missing)}; "
+                "call register_state_dict_fn with the same keys on all replicas"
+            )
         if not self.parts:
-            raise ConfigError("this replica can not take over the others' state: give Manager load_state_dict")
+            raise ConfigError(
+                "cannot load the state of another replica; pass load_state_dict and state_dict to Manager"
+            )
+
         self.set_counters(counters)
         for key, (load, _) in self.parts.items():
             load(parts[key])
-        for group, rate in zip(self._param_groups(), rates, strict=False):
+        for group, rate in zip(self._param_groups(), learning_rates, strict=False):
             if rate is not None:
                 group["lr"] = rate
 
     def _param_groups(self) -> list[dict[str, object]]:
-        optimizers = [] if self.optimizer is None else getattr(self.optimizer, "optimizers", [self.optimizer])
+        if self.optimizer is None:
+            return []
+        optimizers = getattr(self.optimizer, "optimizers", [self.optimizer])
         return [group for optimizer in optimizers for group in optimizer.param_groups]
 
 
@@ -106,48 +119,59 @@ class GivenTransport:
 
     def send(self, now: ConnectedEpoch, receiver: int, state: Any) -> None:
         """Raises GroupBroken, and another error if that has happened before with this receiver."""
-        (counters, parts, *rates), secret = state, self._hand_over.secret
-        size = sum(each.nbytes for each in tree_leaves(parts) if isinstance(each, torch.Tensor))
+        counters, parts, *learning_rates = state
+        secret = self._hand_over.secret
+        num_bytes = sum(leaf.nbytes for leaf in tree_leaves(parts) if isinstance(leaf, torch.Tensor))
         step = counters["step"]
-        limit_s = self._timeout_s + size / SLOW_BYTES_PER_S
-        life = now.epoch.members[receiver].life
+        timeout_s = self._timeout_s + num_bytes / SLOW_BYTES_PER_S
+        incarnation = now.epoch.members[receiver].life
+
         try:
-            with self._calling(now, limit_s), contextlib.ExitStack() as offered:
-                offer = {"metadata": self._given.metadata(), "step": step, "limit_s": limit_s, "rates": rates}
+            with self._calling(now, timeout_s), contextlib.ExitStack() as cleanup:
+                offer = {
+                    "metadata": self._given.metadata(),
+                    "step": step,
+                    "limit_s": timeout_s,
+                    "rates": learning_rates,
+                }
                 transport.send(now.control, receiver, offer, secret)
-                offered.callback(self._given.disallow_checkpoint)
-                sent = {"user": parts, "torchft": counters}
+                cleanup.callback(self._given.disallow_checkpoint)
+                state_dict = {"user": parts, "torchft": counters}
                 self._given.send_checkpoint(
-                    dst_ranks=[receiver], step=step, state_dict=sent, timeout=timedelta(seconds=limit_s)
+                    dst_ranks=[receiver], step=step, state_dict=state_dict, timeout=timedelta(seconds=timeout_s)
                 )
-                transport.receive(now.control, receiver, secret, within_s=limit_s)
+                transport.receive(now.control, receiver, secret, within_s=timeout_s)
         except GroupBroken as error:
-            self._failed ^= {life}
-            if life not in self._failed:  # the others would never get to their step
-                raise RuntimeError(f"checkpoint_transport has failed twice: {error}") from error
+            if incarnation in self._failed:  # the others would never get to their step
+                self._failed.remove(incarnation)
+                raise RuntimeError(
+                    f"checkpoint_transport failed twice to send the state to the same replica: {error}"
+                ) from error
+            self._failed.add(incarnation)
             raise
-        self._failed.discard(life)
+        self._failed.discard(incarnation)
 
     def fetch(self, now: ConnectedEpoch, sender: int, offer: object) -> object:
         """Return the state. Raises GroupBroken."""
         if not isinstance(offer, dict):  # the sender has no transport, so this is the state
             return offer
-        limit = timedelta(seconds=offer["limit_s"])
+        timeout = timedelta(seconds=offer["limit_s"])
         with self._calling(now, offer["limit_s"]):
-            sent = self._given.recv_checkpoint(
-                src_rank=sender, metadata=offer["metadata"], step=offer["step"], timeout=limit
+            state_dict = self._given.recv_checkpoint(
+                src_rank=sender, metadata=offer["metadata"], step=offer["step"], timeout=timeout
             )
         transport.send(now.control, sender, None, self._hand_over.secret)
-        return sent["torchft"], sent["user"], *offer["rates"]
+        return state_dict["torchft"], state_dict["user"], *offer["rates"]
 
     @contextlib.contextmanager
     def _calling(self, now: ConnectedEpoch, limit_s: float) -> Iterator[None]:
         """A transport raises its own errors, also if the other replica has died. The members then meet again."""
-        lent = contextlib.nullcontext() if self._pg is None else self._pg.lent(now.control)
+        borrowed_group = contextlib.nullcontext() if self._pg is None else self._pg.lent(now.control)
         try:
-            with self._hand_over.or_leaving(now, "checkpoint_transport", limit_s), lent:
+            with self._hand_over.or_leaving(now, "checkpoint_transport", limit_s), borrowed_group:
                 yield
         except Exception as error:
-            log.warning("checkpoint_transport has not handed the state over: %s", repr(error))  # not its frames
+            # The record must not keep the frames of the error alive.
+            log.warning("checkpoint_transport failed to transfer the state between replicas: %s", repr(error))
             now.control.cut()
             raise GroupBroken(repr(error)) from error

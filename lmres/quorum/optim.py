@@ -46,8 +46,12 @@ class Optimizer(torch.optim.Optimizer):  # type: ignore[misc]
             ValueError: There is a closure.
         """
         if closure is not None:
-            raise ValueError("an optimizer with a closure can not be used in quorum mode")
-        if self.manager.should_commit() if self.manager.first is self else self.manager.is_complete():
+            raise ValueError("quorum mode does not support an optimizer step with a closure")
+        if self.manager.first is self:
+            should_step = self.manager.should_commit()
+        else:
+            should_step = self.manager.is_complete()
+        if should_step:
             self.optim.step()
 
     @property

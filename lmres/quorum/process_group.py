@@ -16,7 +16,7 @@ import uuid
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import torch
 import torch.distributed as dist
@@ -66,7 +66,10 @@ def reconfigure_with_store(
     pg: ProcessGroup, store_addr: str, rank: int, world_size: int, timeout: timedelta | None = None
 ) -> None:
     """Call ``pg.configure``. ``timeout``: for meeting the others, if not the group's own."""
-    pg.configure(store_addr, str(rank), rank, world_size, **({} if timeout is None else {"timeout": timeout}))
+    if timeout is None:
+        pg.configure(store_addr, str(rank), rank, world_size)
+    else:
+        pg.configure(store_addr, str(rank), rank, world_size, timeout=timeout)
 
 
 class ProcessGroup(dist.ProcessGroup):  # type: ignore[misc]
@@ -95,7 +98,7 @@ class ProcessGroup(dist.ProcessGroup):  # type: ignore[misc]
         Raises:
             RuntimeError: A member has not come within the timeout.
         """
-        raise NotImplementedError(f"{type(self).__name__} has no configure")
+        raise NotImplementedError(f"{type(self).__name__} does not implement configure()")
 
     def get_reconfigure_handle(self) -> str:
         """Return the text that names this member in ``reconfigure``. The first call starts a store on this host."""
@@ -112,7 +115,9 @@ class ProcessGroup(dist.ProcessGroup):  # type: ignore[misc]
             handles = list(opts.handles)
         if self._handle not in handles:
             raise ValueError(f"found the handles {handles}, expected this group's get_reconfigure_handle() among them")
-        store_addr = f"{json.loads(handles[0])['store']}/{opts.uuid}"
+
+        first_member = json.loads(handles[0])
+        store_addr = f"{first_member['store']}/{opts.uuid}"
         reconfigure_with_store(self, store_addr, handles.index(self._handle), len(handles), opts.timeout)
         return done(None, [])
 
@@ -131,30 +136,34 @@ class ProcessGroup(dist.ProcessGroup):  # type: ignore[misc]
         """Leave the members."""
 
     def allreduce(self, tensors: Tensors, opts: object = None) -> Work:
-        tensors = [tensors] if isinstance(tensors, torch.Tensor) else tensors  # torch's own method accepts both
+        if isinstance(tensors, torch.Tensor):  # torch's own method accepts both
+            tensors = [tensors]
         return self.run("allreduce", [(tensors, reducing(opts))], tensors)
 
     def allreduce_coalesced(self, tensors: Tensors, opts: object = None) -> Work:
-        return self.run("allreduce", [([each], reducing(opts)) for each in tensors], tensors)
+        return self.run("allreduce", [([tensor], reducing(opts)) for tensor in tensors], tensors)
 
     def allgather(self, outputs: list[Tensors], inputs: Tensors, opts: object = None) -> Work:
         return self.run("allgather", [(outputs, inputs)], outputs[0])
 
     def allgather_into_tensor_coalesced(self, outputs: Tensors, inputs: Tensors, opts: object = None) -> Work:
-        pairs = zip(outputs, inputs, strict=True)
-        return self.run("allgather", [([list(all_.view(-1, *own.shape))], [own]) for all_, own in pairs], outputs)
+        calls: _Calls = []
+        for output, shard in zip(outputs, inputs, strict=True):
+            output_shards = list(output.view(-1, *shard.shape))
+            calls.append(([output_shards], [shard]))
+        return self.run("allgather", calls, outputs)
 
     def _allgather_base(self, output: torch.Tensor, own: torch.Tensor, opts: object = None) -> Work:
         return self.allgather_into_tensor_coalesced([output], [own])
 
     def reduce_scatter(self, outputs: Tensors, inputs: list[Tensors], opts: object = None) -> Work:
-        return self.reduce_scatter_tensor_coalesced(outputs, [torch.stack(each) for each in inputs], opts)
+        return self.reduce_scatter_tensor_coalesced(outputs, [torch.stack(shards) for shards in inputs], opts)
 
     def reduce_scatter_tensor_coalesced(self, outputs: Tensors, inputs: Tensors, opts: object = None) -> Work:
         options = dist.ReduceScatterOptions()
         options.reduceOp = reducing(opts).reduceOp
         pairs = zip(outputs, inputs, strict=True)
-        calls: _Calls = [(own.view(-1), all_.reshape(-1), options) for own, all_ in pairs]
+        calls: _Calls = [(output.view(-1), full_input.reshape(-1), options) for output, full_input in pairs]
         return self.run("_reduce_scatter_base", calls, outputs)
 
     def _reduce_scatter_base(self, output: torch.Tensor, whole: torch.Tensor, opts: object = None) -> Work:
@@ -196,8 +205,10 @@ class ProcessGroup(dist.ProcessGroup):  # type: ignore[misc]
 
     def register(self, name: str) -> dist.ProcessGroup:
         """Let torch find this group by its name. Functional collectives need that, and so does torchtitan."""
-        devices = ["cpu", "cuda"] if torch.cuda.is_available() else ["cpu"]
-        dist.Backend.register_backend(f"lmres-{name}", lambda *place: self, devices=devices)
+        devices = ["cpu"]
+        if torch.cuda.is_available():
+            devices.append("cuda")
+        dist.Backend.register_backend(f"lmres-{name}", lambda *args: self, devices=devices)
         return dist.new_group([dist.get_rank()], backend=f"lmres-{name}", group_desc=name)
 
     def unregister(self) -> None:
@@ -235,7 +246,7 @@ class BackgroundCollectives:
 
     def start(self, collective: str, calls: Sequence[tuple[object, ...]], result: object, limit_s: float) -> FutureWork:
         """Run a collective once for each of ``calls``, which are its arguments."""
-        gpus = list({each.device for each in tree_leaves(calls) if isinstance(each, torch.Tensor) and each.is_cuda})
+        gpus = list({leaf.device for leaf in tree_leaves(calls) if isinstance(leaf, torch.Tensor) and leaf.is_cuda})
         future: torch.futures.Future[object] = torch.futures.Future(devices=gpus)
         stream = torch.cuda.current_stream(gpus[0]) if gpus else None
         is_launched = threading.Event()
@@ -249,7 +260,8 @@ class BackgroundCollectives:
         def run(works: list[dist.Work] | None = None) -> None:
             limit = TimeLimit(limit_s)
             failure = None
-            with torch.cuda.stream(stream) if gpus else contextlib.nullcontext():
+            stream_context = torch.cuda.stream(stream) if gpus else contextlib.nullcontext()
+            with stream_context:
                 try:
                     self.group.wait(launch() if works is None else works, limit)
                 except GroupBroken:
@@ -260,7 +272,10 @@ class BackgroundCollectives:
                 except Exception as error:  # gloo refuses the arguments
                     failure = RuntimeError(f"{collective}: {error}")
                 self._open.discard(future)
-                future.set_result(result) if failure is None else future.set_exception(failure)
+                if failure is None:
+                    future.set_result(result)
+                else:
+                    future.set_exception(failure)
 
         self._open.add(future)
         if collective in ("send", "recv"):
@@ -270,19 +285,20 @@ class BackgroundCollectives:
             threading.Thread(target=run, args=(works,), name="lmres-transfer", daemon=True).start()
         else:
             self._calls.put(run)
-            uses_nccl = gpus and collective == "allreduce" and isinstance(self.group, NcclGroup)
-            waits = uses_nccl and threading.current_thread() is not self._thread  # a callback of a future may call
-            if waits and not TimeLimit(limit_s).wait(is_launched.wait):  # before the caller's next use of NCCL
+            is_nccl = bool(gpus) and collective == "allreduce" and isinstance(self.group, NcclGroup)
+            must_wait = is_nccl and threading.current_thread() is not self._thread  # a callback of a future may call
+            if must_wait and not TimeLimit(limit_s).wait(is_launched.wait):  # before the caller's next use of NCCL
                 self._time_out(limit_s)
         return FutureWork(future, self._time_out)
 
     def abort(self, why: str) -> None:
         """End all collectives of all members with an error. The first reason stays."""
-        self.error = self.error or RuntimeError(f"the process group was aborted: {why}")
+        if self.error is None:
+            self.error = RuntimeError(f"the process group was aborted: {why}")
         self.group.cut()
 
     def _time_out(self, limit_s: float) -> None:
-        self.abort(f"it has timed out after {limit_s:g} s")
+        self.abort(f"a collective timed out after {limit_s:g} s")
 
     def stop(self) -> None:
         """End the thread, and the group too if a collective still runs."""
@@ -298,6 +314,11 @@ class BackgroundCollectives:
             del run  # it holds tensors
 
 
+class _RankAndSize(NamedTuple):
+    rank: int
+    size: int
+
+
 class _Patient(DeviceGroup):
     ends_with_member = False
 
@@ -308,21 +329,28 @@ class ProcessGroupGloo(ProcessGroup):
 
     def __init__(self, timeout: timedelta | float = TIMEOUT) -> None:
         super().__init__()
-        self.timeout = timeout if isinstance(timeout, timedelta) else timedelta(seconds=timeout)
+        if not isinstance(timeout, timedelta):
+            timeout = timedelta(seconds=timeout)
+        self.timeout = timeout
         self._background: BackgroundCollectives | None = None
-        self._place = (0, 1)
+        self._place = _RankAndSize(rank=0, size=1)
 
     def configure(
         self, store_addr: str, replica_id: str, rank: int, world_size: int, *place: object, **more: Any
     ) -> None:
         self.shutdown()
-        limit = more.get("timeout", self.timeout)
+        timeout = more.get("timeout", self.timeout)
         try:
-            group = self._connect(create_store_client(store_addr, limit), rank, world_size, 5 * limit.total_seconds())
+            group = self._connect(
+                create_store_client(store_addr, timeout), rank, world_size, 5 * timeout.total_seconds()
+            )
         except RuntimeError as error:
-            raise ProgramError(f"replica {replica_id} cannot connect to the others at {store_addr}: {error}") from error
+            raise ProgramError(
+                f"replica {replica_id} cannot connect to the other replicas at {store_addr}: {error}"
+            ) from error
+
         self._background = BackgroundCollectives(group)
-        self._place = (rank, world_size)
+        self._place = _RankAndSize(rank, world_size)
         atexit.register(self.shutdown)  # Python's exit aborts a process in which a thread returns from gloo
 
     def _connect(self, store: dist.Store, rank: int, size: int, connect_s: float) -> GlooGroup:
@@ -336,14 +364,16 @@ class ProcessGroupGloo(ProcessGroup):
     @contextlib.contextmanager
     def lent(self, group: GlooGroup) -> Iterator[None]:
         """Have the members of ``group`` within the block."""
-        before = (self._background, self._place)
+        previous_background = self._background
+        previous_rank_and_size = self._place
         background = BackgroundCollectives(group)
         self._background = background
-        self._place = (group.rank, group.size)
+        self._place = _RankAndSize(group.rank, group.size)
         try:
             yield
         finally:
-            self._background, self._place = before
+            self._background = previous_background
+            self._place = previous_rank_and_size
             background.stop()
 
     def set_timeout(self, timeout: timedelta) -> None:
@@ -356,7 +386,7 @@ class ProcessGroupGloo(ProcessGroup):
 
     def abort(self) -> None:
         if self._background is not None:
-            self._background.abort("the program has asked for that")
+            self._background.abort("the program called abort()")
 
     def shutdown(self) -> None:
         background, self._background = self._background, None
@@ -366,10 +396,10 @@ class ProcessGroupGloo(ProcessGroup):
             background.group.let_go()  # the other members may still finish what this one has finished
 
     def getRank(self) -> int:
-        return self._place[0]
+        return self._place.rank
 
     def getSize(self) -> int:
-        return self._place[1]
+        return self._place.size
 
     rank = getRank
     size = getSize
@@ -407,9 +437,11 @@ class ProcessGroupDummy(ProcessGroup):
     def run(self, collective: str, calls: _Calls, result: object) -> Work:
         for arguments in calls:
             if collective == "allgather":
-                arguments[0][0][0].copy_(arguments[1][0])
+                output_lists, inputs = arguments[:2]
+                output_lists[0][0].copy_(inputs[0])
             elif collective in ("_reduce_scatter_base", "alltoall_base"):
-                arguments[0].copy_(arguments[1])
+                output, source = arguments[:2]
+                output.copy_(source)
         return done(result, tree_leaves(result))
 
 
@@ -478,7 +510,7 @@ class ErrorSwallowingProcessGroupWrapper(ProcessGroupWrapper):
         return self._error
 
     def run(self, collective: str, calls: _Calls, result: object) -> Work:
-        def ended(future: torch.futures.Future[object]) -> object:
+        def swallow_error(future: torch.futures.Future[object]) -> object:
             try:
                 future.value()
             except Exception as error:
@@ -489,7 +521,8 @@ class ErrorSwallowingProcessGroupWrapper(ProcessGroupWrapper):
             return super().run(collective, calls, result)
         if self._error is None:
             try:
-                return FutureWork(super().run(collective, calls, result).get_future().then(ended))
+                work = super().run(collective, calls, result)
+                return FutureWork(work.get_future().then(swallow_error))
             except RuntimeError as error:
                 self.report_error(error)
         return done(result, tree_leaves(result))
@@ -554,11 +587,14 @@ class ManagedProcessGroup(ProcessGroup):
 
     def allreduce(self, tensors: Tensors, opts: object = None) -> Work:
         (tensor,) = tensors
-        return self._manager.allreduce(tensor, reduce_op=getattr(opts, "reduceOp", opts or dist.ReduceOp.SUM))
+        reduce_op = getattr(opts, "reduceOp", opts or dist.ReduceOp.SUM)  # opts may be the operation itself
+        return self._manager.allreduce(tensor, reduce_op=reduce_op)
 
     def size(self) -> int:
         """Return the number of living replicas."""
         return self._manager.num_participants()
 
 
-refuse_other_collectives(ManagedProcessGroup, "ManagedProcessGroup supports all_reduce only, the program calls {!r}")
+refuse_other_collectives(
+    ManagedProcessGroup, "ManagedProcessGroup supports all_reduce only, but the program called {!r}"
+)

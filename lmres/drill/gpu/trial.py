@@ -128,13 +128,13 @@ class GpuTrial:
 
     def _wait_until_recoverable(self, cluster: Cluster, node: Node) -> None:
         """Give the node time for a complete snapshot and for warm workers. The recovery shows if one was missing."""
-        latest_s = time.monotonic() + WARM_S
+        give_up_s = time.monotonic() + WARM_S
         with Observer(RunAddress(cluster.endpoint, cluster.run_id)) as observer:
 
             def is_ready() -> bool:
                 leases = [entry.lease for entry in observer.read_leases().values()]
                 has_snapshot = any(lease and lease.keeping and lease.keeping.safe_step for lease in leases)
-                return (has_snapshot and cluster.is_warm(1)) or time.monotonic() > latest_s
+                return (has_snapshot and cluster.is_warm(1)) or time.monotonic() > give_up_s
 
             _wait(node, "a complete snapshot", is_ready, self.deadline_s)
 

@@ -13,7 +13,7 @@ import urllib.request
 from datetime import timedelta
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from typing import Any
+from typing import Any, NamedTuple
 
 from lmres.adapters.capture.tensors import memory_of
 from lmres.quorum.checkpointing.transport import CheckpointTransport, T
@@ -26,6 +26,11 @@ from lmres.system.time_limit import TimeLimit
 log = logging.getLogger("lmres")
 
 _POLL_S = 0.05
+
+
+class _StagedCheckpoint(NamedTuple):
+    step: int
+    state: transport.PackedObject
 
 
 class HTTPTransport(CheckpointTransport[T]):
@@ -42,20 +47,21 @@ class HTTPTransport(CheckpointTransport[T]):
         self._timeout_s = timeout.total_seconds()
         self._token = secrets.token_urlsafe(16)
         self._changed = threading.Condition()
-        self._offer: tuple[int, transport.PackedObject] | None = None
+        self._offer: _StagedCheckpoint | None = None
         self._sending: set[socket.socket] = set()
         self._server: ThreadingHTTPServer | None = None
 
     def metadata(self) -> str:
         with self._changed:
-            self._server = self._server or self._listen()
+            if self._server is None:
+                self._server = self._listen()
             host, port = self._server.server_address[:2]
         return f"http://{joined(str(host), port)}/{self._token}/"
 
     def send_checkpoint(self, dst_ranks: list[int], step: int, state_dict: T, timeout: timedelta) -> None:
-        offer = step, transport.pack(state_dict)
+        staged = _StagedCheckpoint(step, transport.pack(state_dict))
         with self._changed:
-            self._offer = offer
+            self._offer = staged
             self._changed.notify_all()
 
     def disallow_checkpoint(self) -> None:
@@ -64,8 +70,8 @@ class HTTPTransport(CheckpointTransport[T]):
     def recv_checkpoint(self, src_rank: int, metadata: str, step: int, timeout: timedelta) -> T:
         if not metadata.startswith("http://"):
             raise ValueError(f"metadata: found {metadata!r:.80}; expected what metadata() of an HTTPTransport returns")
-        direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        with direct.open(f"{metadata}{int(step)}", timeout=timeout.total_seconds()) as body:
+        proxyless_opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        with proxyless_opener.open(f"{metadata}{int(step)}", timeout=timeout.total_seconds()) as body:
             return transport.receive(_Stream(body, "recv"), src_rank)  # type: ignore[no-any-return]
 
     def shutdown(self, wait: bool = True) -> None:
@@ -87,16 +93,16 @@ class HTTPTransport(CheckpointTransport[T]):
 
     def _listen(self) -> ThreadingHTTPServer:
         host = advertised_address(local_addr=os.environ.get(ADDRESS), endpoint_host="", connected_address="127.0.0.1")
-        answer = self._answer
+        handle_request = self._answer
 
         class _Handler(BaseHTTPRequestHandler):
             timeout = self._timeout_s
 
             def do_GET(self) -> None:
-                answer(self)
+                handle_request(self)
 
             def log_message(self, format: str, *args: object) -> None:
-                log.debug("HTTPTransport: %s has asked", self.client_address[0])  # the path has the token
+                log.debug("HTTPTransport: request from %s", self.client_address[0])  # the path has the token
 
         class _Server(ThreadingHTTPServer):
             address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
@@ -107,25 +113,28 @@ class HTTPTransport(CheckpointTransport[T]):
 
     def _answer(self, request: BaseHTTPRequestHandler) -> None:
         token, _, step = request.path.removeprefix("/").partition("/")
-        if not hmac.compare_digest(token.encode(), self._token.encode()) or not step.removeprefix("-").isdecimal():
+        is_authorized = hmac.compare_digest(token.encode(), self._token.encode())
+        if not is_authorized or not step.removeprefix("-").isdecimal():
             request.send_error(HTTPStatus.NOT_FOUND)
             return
+
         with self._changed:
-            self._changed.wait_for(lambda: self._offer or self._server is None, self._timeout_s)
-            offer = self._offer
-            if offer is not None and str(offer[0]) == step:
+            self._changed.wait_for(lambda: self._offer is not None or self._server is None, self._timeout_s)
+            staged = self._offer
+            if staged is not None and str(staged.step) == step:
                 self._sending.add(request.connection)
+
         try:
-            if offer is None:
-                request.send_error(HTTPStatus.GATEWAY_TIMEOUT, "timed out: no state is offered")
-            elif str(offer[0]) != step:
-                request.send_error(HTTPStatus.BAD_REQUEST, f"serving {offer[0]} but got step={step}")
+            if staged is None:
+                request.send_error(HTTPStatus.GATEWAY_TIMEOUT, "timed out waiting for the sender's send_checkpoint()")
+            elif str(staged.step) != step:
+                request.send_error(HTTPStatus.BAD_REQUEST, f"serving {staged.step} but got step={step}")
             else:
                 request.send_response(HTTPStatus.OK)
                 request.end_headers()
-                transport.send(_Stream(request.wfile, "send"), 0, offer[1])
+                transport.send(_Stream(request.wfile, "send"), 0, staged.state)
         except OSError as error:
-            log.info("the receiver at %s has not taken the state: %s", request.client_address[0], error)
+            log.info("HTTPTransport: failed to send the state to %s: %s", request.client_address[0], error)
         finally:
             with self._changed:
                 self._sending.discard(request.connection)
@@ -140,13 +149,19 @@ class _Stream:
         self._direction = direction
 
     def start(self, collective: str, *args: Any) -> None:
-        left = memory_of(args[0][0])
-        if collective == self._direction == "send":
-            self._file.write(left)
-        while collective == self._direction == "recv" and left:
-            if not (count := self._file.readinto(left)):
-                raise ConnectionError("the sender has closed the connection before the state was complete")
-            left = left[count:]
+        tensors = args[0]
+        buffer = memory_of(tensors[0])
+        if collective != self._direction:
+            return
+        if collective == "send":
+            self._file.write(buffer)
+            return
+
+        while buffer:
+            num_bytes = self._file.readinto(buffer)
+            if not num_bytes:
+                raise ConnectionError("the sender closed the connection before the state was complete")
+            buffer = buffer[num_bytes:]
 
     def wait(self, works: object, limit: TimeLimit) -> None:
         """Do nothing: ``start`` has waited."""

@@ -46,24 +46,25 @@ class PGTransport(CheckpointTransport[T]):
             transport.send(link, rank, packed)
 
     def recv_checkpoint(self, src_rank: int, metadata: str, step: int, timeout: timedelta) -> T:
-        sent, state = transport.receive(_Link(self.pg, timeout, self._timeout), src_rank)
-        if sent != step:
-            raise RuntimeError(f"rank {src_rank} has sent the state of step {sent}, but step {step} was asked for")
+        received_step, state = transport.receive(_Link(self.pg, timeout, self._timeout), src_rank)
+        if received_step != step:
+            raise RuntimeError(f"rank {src_rank} sent the state of step {received_step}, but step {step} was requested")
+
         if self._own is not None:
-            own = dict(pytree.tree_leaves_with_path(self._own()))
+            destinations = dict(pytree.tree_leaves_with_path(self._own()))
         else:
-            own = {}
+            destinations = {}
 
-        def placed(path: object, found: object) -> object:
-            if not isinstance(found, torch.Tensor):
-                return found
-            into: torch.Tensor = own.get(path)
-            if type(into) is type(found) and (into.shape, into.dtype) == (found.shape, found.dtype):
-                return into.detach().copy_(found)
-            return found.to(self._device)
+        def move_to_destination(path: object, leaf: object) -> object:
+            if not isinstance(leaf, torch.Tensor):
+                return leaf
+            destination: torch.Tensor = destinations.get(path)
+            if type(destination) is type(leaf) and (destination.shape, destination.dtype) == (leaf.shape, leaf.dtype):
+                return destination.detach().copy_(leaf)
+            return leaf.to(self._device)
 
-        if own or torch.device(self._device).type != "cpu":
-            state = pytree.tree_map_with_path(placed, state)
+        if destinations or torch.device(self._device).type != "cpu":
+            state = pytree.tree_map_with_path(move_to_destination, state)
         return state  # type: ignore[no-any-return]
 
 
@@ -80,4 +81,5 @@ class _Link:
 
     def wait(self, works: Sequence[dist.Work], limit: TimeLimit) -> None:
         for work in works:
-            work.wait(min(self._part, timedelta(seconds=max(0.001, self._end_s - time.monotonic()))))
+            remaining_s = max(0.001, self._end_s - time.monotonic())
+            work.wait(min(self._part, timedelta(seconds=remaining_s)))

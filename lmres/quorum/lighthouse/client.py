@@ -33,10 +33,14 @@ ADDRESS = "LMRES_QUORUM_LOCAL_ADDR"
 def host_and_port(address: str, what: str, default_port: int | None = DEFAULT_PORT) -> tuple[str, int]:
     """Return the parts of ``host:port`` or ``http://host:port``. ``what`` names it in a ConfigError."""
     text = address.strip()
-    if default_port is None and text.count(":") > 1 and not {"[", "/"} & set(text):  # IPv6, as torchft writes it
+    is_bare_ipv6 = text.count(":") > 1 and "[" not in text and "/" not in text
+    if default_port is None and is_bare_ipv6:  # IPv6, as torchft writes it
         text = "[{}]:{}".format(*text.rsplit(":", 1))
+    if "://" not in text:
+        text = f"http://{text}"
+
     try:
-        parts = urlsplit(text if "://" in text else f"http://{text}")
+        parts = urlsplit(text)
         port = default_port if parts.port is None else parts.port
         is_plain = parts.scheme == "http" and parts.path in ("", "/") and parts.username is None
         if parts.hostname and port is not None and is_plain:
@@ -48,10 +52,10 @@ def host_and_port(address: str, what: str, default_port: int | None = DEFAULT_PO
 
 def settings_of(store: Store, address: str) -> LighthouseSettings:
     """Return the settings of the lighthouse. Raises StoreError, and ConfigError if the store is none."""
-    (found,) = store.transact(Txn(success=(Get(key=quorums.SETTINGS),)), timeout_ms=_REQUEST_MS).reads
-    if not found:
-        raise ConfigError(f"{address} is the store of a run, and no lighthouse: start one with lmres lighthouse")
-    return msgspec.json.decode(found[0].value, type=LighthouseSettings)
+    (entries,) = store.transact(Txn(success=(Get(key=quorums.SETTINGS),)), timeout_ms=_REQUEST_MS).reads
+    if not entries:
+        raise ConfigError(f"{address} is the store of a run, not a lighthouse: start one with lmres lighthouse")
+    return msgspec.json.decode(entries[0].value, type=LighthouseSettings)
 
 
 def await_change(store: Store, prefix: str, revision: int, timeout_ms: int) -> None:
@@ -77,18 +81,20 @@ class LighthouseClient:
         self.connect_timeout = connect_timeout
         secret = read_secret(split_conf(os.environ.get(CONF, "")).get("secret_file"))
         self._store = TcpStore(host_and_port(addr, "addr"), client_id=uuid.uuid4().hex, role="observer", secret=secret)
-        end_s = time.monotonic() + connect_timeout.total_seconds()
+        deadline_s = time.monotonic() + connect_timeout.total_seconds()
         with contextlib.closing(self._store):  # its clones know which process has answered
             while True:
                 try:
-                    self._store.connect_probe(timeout_ms=_left_ms(end_s))
+                    self._store.connect_probe(timeout_ms=_left_ms(deadline_s))
                     self._settings = settings_of(self._store, addr)
                     return
                 except StoreError as error:
                     if isinstance(error, StoreDenied) or not isinstance(error, StoreUnavailable):
                         raise ConfigError(f"lighthouse at {addr}: {error}") from error
-                    if time.monotonic() >= end_s:
-                        raise TimeoutError(f"no lighthouse has answered at {addr} in time: {error}") from error
+                    if time.monotonic() >= deadline_s:
+                        raise TimeoutError(
+                            f"no lighthouse responded at {addr} within connect_timeout: {error}"
+                        ) from error
                     time.sleep(_RETRY_S)
 
     def heartbeat(self, replica_id: str, timeout: timedelta = timedelta(seconds=5)) -> None:
@@ -97,9 +103,9 @@ class LighthouseClient:
         Raises:
             TimeoutError: The lighthouse does not answer.
         """
-        beat = Put(key=quorums.BEATS + replica_id, value="")
+        put_heartbeat = Put(key=quorums.BEATS + replica_id, value="")
         with self._connection() as store:
-            store.transact(Txn(success=(beat,)), timeout_ms=max(1, round(timeout.total_seconds() * 1000)))
+            store.transact(Txn(success=(put_heartbeat,)), timeout_ms=max(1, round(timeout.total_seconds() * 1000)))
 
     def quorum(
         self,
@@ -118,33 +124,47 @@ class LighthouseClient:
             TimeoutError: None has formed, or the lighthouse does not answer.
             ValueError: The members say more than 1 MiB together.
         """
-        end_s = time.monotonic() + timeout.total_seconds()
+        deadline_s = time.monotonic() + timeout.total_seconds()
         member = QuorumMember(
-            replica_id, address or "", store_address or "", step or 0, world_size or 0, bool(shrink_only), data
+            replica_id=replica_id,
+            address=address or "",
+            store_address=store_address or "",
+            step=step or 0,
+            world_size=world_size or 0,
+            shrink_only=bool(shrink_only),
+            data=data,
         )
-        key = quorums.REQUESTS + replica_id
-        beat = Put(key=quorums.BEATS + replica_id, value="")
-        turn_ms = self._settings.heartbeat_timeout_ms // _BEATS
+        request_key = quorums.REQUESTS + replica_id
+        put_heartbeat = Put(key=quorums.BEATS + replica_id, value="")
+        heartbeat_interval_ms = self._settings.heartbeat_timeout_ms // _BEATS
+
         with self._connection() as store:
-            ask = Txn(success=(beat, Put(key=key, value=msgspec.json.encode(member).decode())))
-            request = store.transact(ask, timeout_ms=_REQUEST_MS).revision
-            seen = request
+            put_request = Put(key=request_key, value=msgspec.json.encode(member).decode())
+            result = store.transact(Txn(success=(put_heartbeat, put_request)), timeout_ms=_REQUEST_MS)
+            request_revision = result.revision
+            seen_revision = request_revision
             while True:
-                await_change(store, quorums.ANSWERS, seen, min(turn_ms, _left_ms(end_s)))
-                is_last = time.monotonic() >= end_s
-                read = Range(prefix=quorums.ANSWERS, min_mod_revision=seen + 1)
-                result = store.transact(
-                    Txn(success=(read, Put(key=key, value="") if is_last else beat)), timeout_ms=_REQUEST_MS
-                )
-                seen = result.revision
-                for answer in (msgspec.json.decode(entry.value, type=QuorumAnswer) for entry in result.reads[0]):
-                    if request in answer.requests:
-                        if answer.quorum is None:
-                            raise ValueError("the members of the quorum say more than 1 MiB together: give less data")
-                        return answer.quorum
-                if is_last:
-                    least = self._settings.min_replicas
-                    raise TimeoutError(f"no quorum within {timeout.total_seconds():g} s; one needs {least} replicas")
+                await_change(store, quorums.ANSWERS, seen_revision, min(heartbeat_interval_ms, _left_ms(deadline_s)))
+                has_timed_out = time.monotonic() >= deadline_s
+                read = Range(prefix=quorums.ANSWERS, min_mod_revision=seen_revision + 1)
+                if has_timed_out:
+                    write = Put(key=request_key, value="")  # withdraws the request
+                else:
+                    write = put_heartbeat
+                result = store.transact(Txn(success=(read, write)), timeout_ms=_REQUEST_MS)
+                seen_revision = result.revision
+
+                for entry in result.reads[0]:
+                    response = msgspec.json.decode(entry.value, type=QuorumAnswer)
+                    if request_revision in response.requests:
+                        if response.quorum is None:
+                            raise ValueError("the data of all quorum members exceeds 1 MiB; pass less data to quorum()")
+                        return response.quorum
+                if has_timed_out:
+                    raise TimeoutError(
+                        f"no quorum within {timeout.total_seconds():g} s; a quorum needs {self._settings.min_replicas} "
+                        "replicas, so check that the other replicas are running"
+                    )
 
     @contextlib.contextmanager
     def _connection(self) -> Iterator[Store]:

@@ -12,8 +12,11 @@ import msgspec
 from lmres.store.api import ROOT
 
 FOLDER = f"{ROOT}/lighthouse/"
-SETTINGS, BEATS, REQUESTS, ANSWERS = (FOLDER + name for name in ("settings", "in/beat/", "in/request/", "answers/"))
+SETTINGS = f"{FOLDER}settings"
 INBOX = f"{FOLDER}in/"
+BEATS = f"{INBOX}beat/"
+REQUESTS = f"{INBOX}request/"
+ANSWERS = f"{FOLDER}answers/"
 DEFAULT_PORT = 29510
 MOST_MS = 86_400_000
 
@@ -86,12 +89,13 @@ def next_members(
 ) -> list[str]:
     """Return the members of the next quorum, or none if it is too early. ``asking``: the living replicas that wait for
     one. ``last``: the members of the last one. ``waited_ms``: how long the first request has waited."""
-    is_closed = bool(last) and any(member.shrink_only for member in asking.values())
-    members = sorted(name for name in asking if name in last or not is_closed)
-    if last and all(name in asking for name in last):
+    shrink_only = bool(last) and any(member.shrink_only for member in asking.values())
+    members = sorted(replica_id for replica_id in asking if replica_id in last or not shrink_only)
+    if last and all(replica_id in asking for replica_id in last):
         return members
+
     is_majority = len(asking) > len(alive) // 2  # else two quorums could go on side by side
-    has_waited = len(asking) == len(alive) or waited_ms >= settings.join_timeout_ms
-    if len(members) >= settings.min_replicas and is_majority and has_waited:
+    is_wait_over = len(asking) == len(alive) or waited_ms >= settings.join_timeout_ms
+    if len(members) >= settings.min_replicas and is_majority and is_wait_over:
         return members
     return []

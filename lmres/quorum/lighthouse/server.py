@@ -6,6 +6,7 @@ import logging
 import socket
 import threading
 import time
+from typing import NamedTuple
 
 import msgspec
 
@@ -64,18 +65,24 @@ class LighthouseServer:
         self._server = StoreServer(ServerOptions(secret_file=secret_file), log=log.debug)
         self._server.engine.apply(Txn(success=(Put(key=quorums.SETTINGS, value=_text(self.settings)),)))
         self._server.lifetime.joined(_OWNER)
+
         listener = _listen(bind)
         host, self._port = listener.getsockname()[:2]
-        is_any = ipaddress.ip_address(host).is_unspecified
         self.is_exposed = secret_file is None and not is_loopback(host)
-        self._host = socket.gethostname() if is_any else host
+        if ipaddress.ip_address(host).is_unspecified:
+            self._host = socket.gethostname()
+            local_endpoint = ("127.0.0.1", self._port)
+        else:
+            self._host = host
+            local_endpoint = (host, self._port)
+
         self._loop = asyncio.new_event_loop()
         self._is_over = threading.Event()
         self._serving = self._loop.create_task(self._server.serve(listener))
-        own = "127.0.0.1" if is_any else host, self._port
-        self._store = TcpStore(own, client_id=_OWNER, secret=self._server.secret)
+        self._store = TcpStore(local_endpoint, client_id=_OWNER, secret=self._server.secret)
         self._threads = [
-            threading.Thread(target=work, name="lmres-lighthouse", daemon=True) for work in (self._serve, self._decide)
+            threading.Thread(target=target, name="lmres-lighthouse", daemon=True)
+            for target in (self._serve, self._decide)
         ]
         for thread in self._threads:
             thread.start()
@@ -105,7 +112,13 @@ class LighthouseServer:
                 decider.round()
             except StoreError as error:
                 if not self._is_over.wait(1.0):
-                    log.warning("the lighthouse cannot form a quorum: %s", error)
+                    log.warning("the lighthouse failed to form a quorum: %s; retrying", error)
+
+
+class _QuorumRequest(NamedTuple):
+    received_ms: float
+    revision: int
+    member: QuorumMember
 
 
 class _Decider:
@@ -119,7 +132,7 @@ class _Decider:
         self._id = 0
         self._beats: dict[str, tuple[float, int]] = {}
         """When each replica was last heard of, and the revision of that heartbeat."""
-        self._requests: dict[str, tuple[float, int, QuorumMember]] = {}
+        self._requests: dict[str, _QuorumRequest] = {}
         self._last: list[str] = []
 
     def round(self) -> None:
@@ -129,41 +142,58 @@ class _Decider:
         self._revision = result.revision
         for entry in result.reads[0]:
             self._note(entry, now_ms)
-        for name, (at_ms, revision) in list(self._beats.items()):
-            if now_ms - at_ms >= self._settings.heartbeat_timeout_ms:  # forget a silent replica
-                unchanged = Compare(key=quorums.BEATS + name, mod_revision=revision)
-                gone = Delete(key=quorums.BEATS + name), Delete(key=quorums.REQUESTS + name)
-                if self._store.transact(Txn(compares=(unchanged,), success=gone), timeout_ms=_REQUEST_MS).succeeded:
-                    del self._beats[name]
-                    self._requests.pop(name, None)
-        asking = {name: member for name, (_, _, member) in self._requests.items()}
-        waited_ms = now_ms - min((at_ms for at_ms, _, _ in self._requests.values()), default=now_ms)
-        if members := quorums.next_members(self._settings, asking, self._beats, self._last, waited_ms):
+        self._expire_replicas(now_ms)
+
+        waiting = {replica_id: request.member for replica_id, request in self._requests.items()}
+        oldest_request_ms = min((request.received_ms for request in self._requests.values()), default=now_ms)
+        members = quorums.next_members(self._settings, waiting, self._beats, self._last, now_ms - oldest_request_ms)
+        if members:
             self._answer(members)
+
         wait_ms = self._settings.quorum_tick_ms if self._requests else _REQUEST_MS
         await_change(self._store, quorums.INBOX, self._revision, wait_ms)
+
+    def _expire_replicas(self, now_ms: float) -> None:
+        """Forget the replicas whose heartbeat has timed out."""
+        for replica_id, (received_ms, revision) in list(self._beats.items()):
+            if now_ms - received_ms < self._settings.heartbeat_timeout_ms:
+                continue
+            unchanged = Compare(key=quorums.BEATS + replica_id, mod_revision=revision)
+            deletes = (Delete(key=quorums.BEATS + replica_id), Delete(key=quorums.REQUESTS + replica_id))
+            result = self._store.transact(Txn(compares=(unchanged,), success=deletes), timeout_ms=_REQUEST_MS)
+            if result.succeeded:
+                del self._beats[replica_id]
+                self._requests.pop(replica_id, None)
 
     def _note(self, entry: StoreEntry, now_ms: float) -> None:
         if entry.key.startswith(quorums.BEATS):
             self._beats[entry.key.removeprefix(quorums.BEATS)] = now_ms, entry.mod_revision
             return
-        name = entry.key.removeprefix(quorums.REQUESTS)
-        self._requests.pop(name, None)
+
+        replica_id = entry.key.removeprefix(quorums.REQUESTS)
+        self._requests.pop(replica_id, None)
+        if not entry.value:  # its client has given up
+            return
         try:
-            if entry.value:  # else its client has given up
-                self._requests[name] = now_ms, entry.mod_revision, msgspec.json.decode(entry.value, type=QuorumMember)
+            member = msgspec.json.decode(entry.value, type=QuorumMember)
         except msgspec.DecodeError as error:
-            log.warning("the lighthouse ignores a request that it cannot read: %s", error)
+            log.warning("the lighthouse ignored a malformed quorum request: %s", error)
+            return
+        self._requests[replica_id] = _QuorumRequest(now_ms, entry.mod_revision, member)
 
     def _answer(self, members: list[str]) -> None:
         if members != self._last:
-            self._id = self._id + 1
+            self._id += 1
             self._last = members
-        asked = [self._requests.pop(name) for name in members]
-        requests = [revision for _, revision, _ in asked]
+
+        requests = [self._requests.pop(replica_id) for replica_id in members]
+        revisions = [request.revision for request in requests]
         created = Timestamp(*divmod(time.time_ns(), 10**9))
-        text = _text(QuorumAnswer(requests, Quorum(self._id, [member for _, _, member in asked], created)))
-        text = text if len(text.encode()) <= MAX_VALUE_BYTES else _text(QuorumAnswer(requests, None))
+        quorum = Quorum(self._id, [request.member for request in requests], created)
+        text = _text(QuorumAnswer(revisions, quorum))
+        if len(text.encode()) > MAX_VALUE_BYTES:
+            text = _text(QuorumAnswer(revisions, None))
+
         self._number += 1
         put = Put(key=f"{quorums.ANSWERS}{self._number % _KEPT_ANSWERS}", value=text)
         self._store.transact(Txn(success=(put,)), timeout_ms=_REQUEST_MS)
@@ -174,18 +204,22 @@ def _text(record: object) -> str:
 
 
 def _checked(name: str, value: int | None, default: int, *, least: int) -> int:
-    if value is not None and not least <= value <= quorums.MOST_MS:
+    if value is None:
+        return default
+    if not least <= value <= quorums.MOST_MS:
         raise ConfigError(f"{name}: found {value}; allowed: a number from {least} to {quorums.MOST_MS}")
-    return default if value is None else int(value)
+    return int(value)
 
 
 def _listen(bind: str) -> socket.socket:
     host, port = host_and_port(bind, "bind")
     try:
-        is_dual = host == "::" and socket.has_dualstack_ipv6()
-        bound = "" if host == "::" and not is_dual else host
-        family = socket.AF_INET6 if ":" in bound else socket.AF_INET
-        return socket.create_server((bound, port), family=family, dualstack_ipv6=is_dual, backlog=LISTEN_BACKLOG)
+        is_dual_stack = host == "::" and socket.has_dualstack_ipv6()
+        bind_host = "" if host == "::" and not is_dual_stack else host
+        family = socket.AF_INET6 if ":" in bind_host else socket.AF_INET
+        return socket.create_server(
+            (bind_host, port), family=family, dualstack_ipv6=is_dual_stack, backlog=LISTEN_BACKLOG
+        )
     except OSError as error:
         raise ConfigError(
             f"bind: cannot listen on {joined(host, port)}: {error.strerror or error}; choose another address or port"
