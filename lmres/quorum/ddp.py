@@ -10,8 +10,8 @@ from torch import nn
 from torch._C._distributed_c10d import Work
 from torch.nn import parallel
 
+from lmres.adapters.runtime.device_waits import is_in_backward
 from lmres.quorum.collectives.gradients import GradientGroup, make_refillable
-from lmres.quorum.collectives.program_group import in_backward
 from lmres.quorum.manager import Manager
 
 
@@ -23,7 +23,7 @@ class _Gradients(GradientGroup):
         self._manager = manager
 
     def allreduce(self, tensors: list[torch.Tensor], opts: dist.AllreduceOptions = None) -> Work:
-        if not in_backward():
+        if not is_in_backward():
             return super().allreduce(tensors, opts)
         self._manager.wait_quorum()
         assigner = self._manager.assigner

@@ -121,7 +121,7 @@ def join_replicas(
     """
     gloo.local_address = address
     if (session := agent_link.current()) is not None:
-        gloo.on_wait = session.mark_progress
+        gloo.set_wait_callback(session.mark_progress)
 
     incarnation = uuid.uuid4().hex
     heartbeat = Heartbeat(address, ports)

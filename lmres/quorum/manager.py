@@ -22,6 +22,7 @@ from typing_extensions import deprecated
 
 from lmres.adapters.replica.manager_snapshots import ManagerSnapshots, leave_state_to_manager
 from lmres.adapters.runtime import agent_link
+from lmres.adapters.runtime.device_waits import is_in_backward
 from lmres.errors import ConfigError, ProgramError
 from lmres.policy.messages import shown
 from lmres.policy.values import number
@@ -29,7 +30,6 @@ from lmres.quorum.checkpointing import CheckpointTransport, PGTransport
 from lmres.quorum.collectives.device import restorer
 from lmres.quorum.collectives.gloo import reducing
 from lmres.quorum.collectives.nccl import NcclUse
-from lmres.quorum.collectives.program_group import in_backward
 from lmres.quorum.collectives.reductions import Reduction, Reductions
 from lmres.quorum.collectives.states import Entering, ReplicaRules
 from lmres.quorum.collectives.works import LaterWork
@@ -473,7 +473,7 @@ class Manager:
             if not tensor.is_floating_point() or not is_mean_or_sum:
                 raise ValueError(f"should_quantize needs a mean or sum of floats, found {reduce_op} of {tensor.dtype}")
 
-        if in_backward():  # torch waits for the results of hooks where only C++ code runs
+        if is_in_backward():  # torch waits for the results of hooks where only C++ code runs
             torch.autograd.Variable._execution_engine.queue_callback(self.reductions.finish)
         return self.reductions.start(
             Reduction(

@@ -60,9 +60,6 @@ MAX_OBJECT_BYTES = 1 << 24
 """For pickled objects, such as a list of files. torch sends them as bytes."""
 
 
-in_backward = is_in_backward
-
-
 class FirstResults:
     """What the program's collectives have returned before its first step, such as the name of the run.
 
