@@ -35,8 +35,9 @@ def make_sketch(exact_hash: int, samples: Sequence[Sequence[float]]) -> int:
             for axis in range(_PROJECTIONS):
                 sign = 1 if signs >> axis & 1 else -1
                 projections[axis] += sign * value / norm
-    units = [log_norm / NORM_UNIT, *(each / PROJECTION_UNIT for each in projections)]
-    measures = bytes(round(each / math.sqrt(len(samples))) % 256 for each in units)
+
+    units = [log_norm / NORM_UNIT, *(projection / PROJECTION_UNIT for projection in projections)]
+    measures = bytes(round(value / math.sqrt(len(samples))) % 256 for value in units)
     exact = (exact_hash | 1).to_bytes(8, "little")[:_HASH_BYTES]
     return int.from_bytes(exact + measures, "little")
 

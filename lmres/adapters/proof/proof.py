@@ -50,7 +50,7 @@ UNREPEATABLE = "the program does not repeat itself"
 NO_ROUND = "the first round has not run again, so what it does once may be missing"
 _NO_EXCUSES = (NO_ROUND, IN_PART)
 """An ordinary checkpoint would have neither, so they explain no other step."""
-_WAYS_OUT = "Set workers.resume: auto to continue all the same, or env and start the loop at LMRES_RESUME_STEP"
+_WAYS_OUT = "Set workers.resume: auto to continue anyway, or set it to env and start the loop at LMRES_RESUME_STEP"
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,6 +113,7 @@ class ResumeProof:
         self._settings = settings
         self._report = report
         self._fail = fail
+
         self._comparison = StepComparison(hashes)
         self._proving: _Proving | None = None
         self._level: Literal["exact", "state"] | None = None
@@ -145,7 +146,8 @@ class ResumeProof:
         """Compare the next steps with those of this earlier process, unless they may have been computed wrongly."""
         settings = self._settings
         if process and not settings.distrusts_log:
-            self._comparison.expect(process, settings.careful_since if settings.repeats_trouble else math.inf)
+            last_step = settings.careful_since if settings.repeats_trouble else math.inf
+            self._comparison.expect(process, last_step)
 
     def restored(self, step: int, sample: int | Late, way: str = "writing back", can_read_again: bool = False) -> None:
         """Judge the restore of this step after each of the next steps.
@@ -166,11 +168,12 @@ class ResumeProof:
         """Report after the next step that the program has continued from its own checkpoint of ``step``, and not from
         the snapshot of the step ``captured``. ``problem``: why that snapshot cannot be used."""
         self._comparison.forget()
-        reason = f"the program's own checkpoint (step {step}) is newer than the captured state (step {captured})"
         if problem:
             reason = f"{problem}, so the program continues from its own checkpoint of step {step}"
         elif step == captured:
-            reason = f"the program has left its loop early at step {step}, and decides with its own checkpoint"
+            reason = f"the program left its loop early at step {step}, so it continues from its own checkpoint"
+        else:
+            reason = f"the program's own checkpoint (step {step}) is newer than the captured state (step {captured})"
         self._after_step = lambda: self._report.returned("own_checkpoint", step, reason, "none")
 
     # -- the steps after a snapshot or a restore -----------------------------------------------------------------------
@@ -178,7 +181,7 @@ class ResumeProof:
     def before_step(self) -> None:
         """Call it at each training forward: a process with a fault makes no step."""
         if faults := self.findings.faults:
-            self._fail(Unproved(f"the resume would not continue the same training: {sentence(faults)}"))
+            self._fail(Unproved(f"the resumed training would diverge from the original run: {sentence(faults)}"))
 
     def note_batch(self, step: int, number: Number) -> None:
         """Keep the hash of a batch. With several optimizers a step has several, and the last one is kept."""
@@ -188,28 +191,33 @@ class ResumeProof:
 
     def note_loss(self, tensors: Sequence[torch.Tensor]) -> None:
         """Keep the first numbers on a device from which this step begins a backward."""
-        for each in tensors[: MAX_LOSSES - len(self._losses)]:
-            if isinstance(each, torch.Tensor) and each.is_cuda and each.numel() == 1 and each.is_floating_point():
-                self._losses.append(Arriving(sampled(each)))
+        for loss in tensors[: MAX_LOSSES - len(self._losses)]:
+            if isinstance(loss, torch.Tensor) and loss.is_cuda and loss.numel() == 1 and loss.is_floating_point():
+                self._losses.append(Arriving(sampled(loss)))
 
     def note_step(self, step: int, sample: int | Late) -> None:
         """Keep the hashes of a step, and compare them with those of the earlier process."""
-        last_step, last = self._sample
+        last_step, last_sample = self._sample
         self._sample = step, sample
-        found: dict[Subject, Number] = {"weights": sample}
+
+        hashes: dict[Subject, Number] = {"weights": sample}
         if isinstance(sample, Late):
-            found["losses"] = LateHash(self._losses, functools.partial(step_hashes.sum_of_losses, self._losses))
+            hashes["losses"] = LateHash(self._losses, functools.partial(step_hashes.sum_of_losses, self._losses))
             self._losses = []
-            if isinstance(last, Late) and last_step == step - 1:
-                ignored = 0 if self.is_proving else ROUNDING_ULPS
-                found["moved"] = LateHash((last, sample), functools.partial(step_hashes.moved, last, sample, ignored))
+            if isinstance(last_sample, Late) and last_step == step - 1:
+                ignored_ulps = 0 if self.is_proving else ROUNDING_ULPS
+                hashes["moved"] = LateHash(
+                    (last_sample, sample), functools.partial(step_hashes.moved, last_sample, sample, ignored_ulps)
+                )
+
         if self._proving is not None:
-            self._proving.last = self._comparison.compare(step, found, self._batches)
+            self._proving.last = self._comparison.compare(step, hashes, self._batches)
             if self._proving.last.has_other_batch:
                 self._engine.learned.pop(READS_AGAIN, None)  # if it was tried, it has not helped
+
         self._batches.clear()
-        for subject, number in found.items():
-            self._keep(subject, step, number)
+        for kind, value in hashes.items():
+            self._keep(kind, step, value)
 
     def _keep(self, subject: Subject, step: int, number: Number) -> None:
         """A step that is still to be judged must not serve as proof for another attempt."""
@@ -226,59 +234,72 @@ class ResumeProof:
 
     def stepped(self) -> None:
         """Call it after each step."""
-        proving, self._proving = self._proving, None
-        if proving is not None:
+        verification, self._proving = self._proving, None
+        if verification is not None:
             self._hashes.poll(waits=True)
-            self._judge(proving)
+            self._judge(verification)
+
         after_step, self._after_step = self._after_step, None
         if after_step is not None:
             after_step()
 
     def _vote(self, proving: _Proving, unseen: Sequence[str]) -> _Vote:
         findings = self.findings
-        step = proving.last
-        may_have_other_data = step.has_other_batch or any(not each.startswith(_NO_EXCUSES) for each in unseen)
+        outcome = proving.last
+        data_may_differ = outcome.has_other_batch or any(not finding.startswith(_NO_EXCUSES) for finding in unseen)
         causes = [] if self._settings.failures else findings.causes_of_other_data
+        can_retry_data = proving.can_read_again or bool(causes)
         is_explained = (
             bool(findings.excuses)
-            or (may_have_other_data and not (proving.can_read_again or causes))
+            or (data_may_differ and not can_retry_data)
             or self.is_alone
             or UNREPEATABLE in self._engine.learned
         )
+
+        differences = ""
+        if findings.differences:
+            differences = sentence([*findings.differences, *findings.doubts, *unseen])
+        deviation = ""
+        if outcome.deviation:
+            deviation = sentence([outcome.deviation, *causes])
+
         return _Vote(
-            differences=sentence([*findings.differences, *findings.doubts, *unseen]) if findings.differences else "",
+            differences=differences,
             doubts=sentence(findings.doubts) if self._level is None else "",
             unseen=sentence(unseen),
-            deviation=step.deviation and sentence([step.deviation, *causes]),
-            explained=UNREPEATABLE if step.is_random else as_text(is_explained),
-            is_equal=as_text(step.is_equal),
-            has_same_bits=as_text(step.has_same_bits),
-            has_same_batch=as_text(step.has_same_batch),
-            has_next=as_text(step.has_next),
+            deviation=deviation,
+            explained=UNREPEATABLE if outcome.is_random else as_text(is_explained),
+            is_equal=as_text(outcome.is_equal),
+            has_same_bits=as_text(outcome.has_same_bits),
+            has_same_batch=as_text(outcome.has_same_batch),
+            has_next=as_text(outcome.has_next),
         )
 
     def _judge(self, proving: _Proving) -> None:
         """Agree on the result of a repeated step, or of the first new one. Go on proving if another one follows."""
         learned = self._engine.learned
         step = self._comparison.restored_step
-        proved_way, harmless = learned.get(PROOF, ("", ()))
-        unseen = [each for each in self.findings.unseen if each not in harmless]
-        vote = self._vote(proving, unseen)
+        verified_strategy, harmless = learned.get(PROOF, ("", ()))
+        unverified = [finding for finding in self.findings.unseen if finding not in harmless]
+        vote = self._vote(proving, unverified)
         proving.last = ComparedStep()
+
         if not self.is_alone:
             try:
                 vote = _Vote(*ranks.first_texts(vote, f"level {self._engine.steps}"))
             except RuntimeError as error:  # a rank has died, which the agents handle
-                say(f"lmres: the ranks could not agree on the level of the restore: {error}")
+                say(f"lmres: failed to verify the resume with the other ranks: {error}; using only this rank's result")
                 vote = vote._replace(has_next="", explained=as_text(True))
+
         if vote.deviation and not (vote.differences or vote.doubts or vote.explained):
-            self._fail(Unproved(f"the resume has not continued the same training: {vote.deviation}"))
+            self._fail(Unproved(f"the resumed training diverged from the original run: {vote.deviation}"))
         if vote.explained == UNREPEATABLE:
             learned[UNREPEATABLE] = True
         if vote.is_equal:
             proving.equal_steps += 1
-        is_proved = proving.equal_steps >= PROOF_STEPS
-        reasons = _reasons_against_exact(vote, is_proved=is_proved)
+
+        is_verified = proving.equal_steps >= PROOF_STEPS
+        reasons = _reasons_against_exact(vote, is_proved=is_verified)
         if vote.has_same_bits:
             verified = "weights"
         elif vote.has_same_batch:
@@ -288,16 +309,19 @@ class ResumeProof:
         if reasons or self._level == "state":
             self._lower(reasons, verified)
             return
+
         if self._level is None:
             self._level = "exact"
             self._report.returned("exact", step, "", verified)
-        if is_proved and (proved_way != proving.way or unseen):
-            proved_way = proving.way
-            learned[PROOF] = proved_way, [*harmless, *unseen][-MAX_BATCHES:]
+        if is_verified and (verified_strategy != proving.way or unverified):
+            verified_strategy = proving.way
+            learned[PROOF] = verified_strategy, [*harmless, *unverified][-MAX_BATCHES:]
+
         if vote.has_next:
             self._proving = proving
         else:
-            self._report.proved(proving.way if proved_way == proving.way else "", step)
+            reported_strategy = proving.way if verified_strategy == proving.way else ""
+            self._report.proved(reported_strategy, step)
             self._comparison.forget()
 
     def _lower(self, reasons: Sequence[str], verified: str = "none") -> None:
@@ -312,8 +336,11 @@ class ResumeProof:
 
 def sentence(parts: Sequence[object]) -> str:
     """Join findings for a message: each once, and only the first few."""
-    shown = list(dict.fromkeys(map(str, parts)))
-    return "; ".join(shown[:MAX_SHOWN]) + (f"; and {len(shown) - MAX_SHOWN} more" if len(shown) > MAX_SHOWN else "")
+    unique = list(dict.fromkeys(map(str, parts)))
+    text = "; ".join(unique[:MAX_SHOWN])
+    if len(unique) > MAX_SHOWN:
+        text += f"; and {len(unique) - MAX_SHOWN} more"
+    return text
 
 
 def _reasons_against_exact(vote: _Vote, *, is_proved: bool) -> list[str]:
@@ -321,7 +348,7 @@ def _reasons_against_exact(vote: _Vote, *, is_proved: bool) -> list[str]:
     if not vote.differences:  # else they name the doubts and the unseen objects too
         if not vote.is_equal:
             reasons.append(vote.doubts)
-        may_yet_be_proved = vote.has_next and not vote.deviation
-        if not (is_proved or may_yet_be_proved):
+        may_still_verify = vote.has_next and not vote.deviation
+        if not (is_proved or may_still_verify):
             reasons.append(vote.unseen)
     return list(filter(None, reasons))

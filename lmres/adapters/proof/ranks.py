@@ -60,12 +60,16 @@ class Saves:
 
     def stepped(self) -> None:
         now_s = time.monotonic()
-        took_s = now_s - (self._last_s or now_s)
+        duration_s = now_s - (self._last_s or now_s)
         self._last_s = now_s
-        is_late = took_s > self._usual_s * LATE_BY
-        self._usual_s = min(took_s, self._usual_s * 1.05) if self._usual_s else took_s
+        is_slow = duration_s > self._usual_s * LATE_BY
+        if self._usual_s:
+            self._usual_s = min(duration_s, self._usual_s * 1.05)
+        else:
+            self._usual_s = duration_s
+
         with contextlib.suppress(RuntimeError):  # the store has died with rank 0, which the agents handle
-            if is_late and _rank() and _store().check([SAVED]):
+            if is_slow and _rank() and _store().check([SAVED]):
                 self.step = int(_store().get(SAVED))
 
 
@@ -83,7 +87,7 @@ def ask() -> int:
     try:
         return int(_awaited(BEGINS))
     except RuntimeError as error:
-        raise ResumeError(f"rank 0 did not say at which step the program begins: {error!r}") from error
+        raise ResumeError(f"failed to get the program's starting step from rank 0: {error!r}") from error
 
 
 def told_names() -> list[str]:
@@ -96,23 +100,29 @@ def first_texts(texts: Sequence[str], subject: str, *, is_patient: bool = False)
     each subject. Raises RuntimeError if a rank does not do so in time. ``is_patient``: see ``ask``."""
     if not has_others():
         return list(texts)
+
     store = _store()
-    agreed = f"lmres/{subject}"
-    keys = [f"{agreed}/{at}" for at in range(len(texts))]
+    result_key = f"lmres/{subject}"
+    keys = [f"{result_key}/{index}" for index in range(len(texts))]
     for key, text in zip(keys, texts, strict=True):
         if text:
             store.compare_set(key, "", text)
-    if store.add(f"{agreed}/ranks", 1) == torch.distributed.get_world_size():
-        store.set(agreed, "\0".join(store.get(key).decode() if store.check([key]) else "" for key in keys))
+
+    arrived_ranks = store.add(f"{result_key}/ranks", 1)
+    if arrived_ranks == torch.distributed.get_world_size():
+        results = [store.get(key).decode() if store.check([key]) else "" for key in keys]
+        store.set(result_key, "\0".join(results))
+
     if not is_patient:
         device_waits.wait_for_device()
-        store.wait([agreed], WAIT)
-    return list(_awaited(agreed).decode().split("\0", len(texts) - 1))
+        store.wait([result_key], WAIT)
+    return list(_awaited(result_key).decode().split("\0", len(texts) - 1))
 
 
 def of_any_rank(flags: Sequence[bool], subject: str) -> list[bool]:
     """Return for each flag whether any rank has set it. All ranks call this, and wait as in ``ask``."""
-    return [bool(each) for each in first_texts([as_text(each) for each in flags], subject, is_patient=True)]
+    texts = first_texts([as_text(flag) for flag in flags], subject, is_patient=True)
+    return [bool(text) for text in texts]
 
 
 def as_text(flag: bool) -> str:
@@ -164,29 +174,30 @@ def judges_loss() -> bool:
 
 def note_bad_loss(steps: int) -> None:
     """Tell the other ranks that the loss here was not finite after so many steps. Only the last such step is kept."""
-    known = [steps]
-    _bad_losses[:] = known
+    known_ranks: list[int] = []
+    _bad_losses[:] = [steps]
     with contextlib.suppress(RuntimeError):
-        text = ""
-        while own() not in known[1:] and len(known) <= MAX_NAMED:
-            wanted = json.dumps([*known, own()])
+        stored = ""
+        while own() not in known_ranks and len(known_ranks) < MAX_NAMED:
+            desired = json.dumps([steps, *known_ranks, own()])
             if has_others():
-                text = _store().compare_set(BAD_LOSS, text, wanted).decode()
+                stored = _store().compare_set(BAD_LOSS, stored, desired).decode()
             else:
-                text = wanted
-            found = json.loads(text)
-            known = found if found[0] == steps else [steps]
-            _bad_losses[:] = known
+                stored = desired
+
+            stored_step, *stored_ranks = json.loads(stored)
+            known_ranks = stored_ranks if stored_step == steps else []
+            _bad_losses[:] = [steps, *known_ranks]
 
 
 def with_bad_loss(steps: int) -> tuple[int, ...]:
     """Return the ranks that have told that for this step, ``MAX_NAMED`` at most."""
-    found = _bad_losses
+    step_and_ranks = _bad_losses
     with contextlib.suppress(RuntimeError):
         if has_others() and _store().check([BAD_LOSS]):
-            found = json.loads(_store().get(BAD_LOSS))
-    if found[:1] == [steps]:
-        return tuple(sorted(found[1:]))
+            step_and_ranks = json.loads(_store().get(BAD_LOSS))
+    if step_and_ranks[:1] == [steps]:
+        return tuple(sorted(step_and_ranks[1:]))
     return ()
 
 
@@ -194,14 +205,18 @@ def _awaited(key: str, fetching: int = 0) -> bytes:
     try:
         return bytes(_store().get(key))
     except RuntimeError:
-        if (now := _store().add(FETCHING, 0)) == fetching:
+        latest_count = _store().add(FETCHING, 0)
+        if latest_count == fetching:
             raise
-    return _awaited(key, now)
+    return _awaited(key, latest_count)
 
 
 def _rank() -> int | None:
     distributed = torch.distributed
-    return distributed.get_rank() if distributed.is_available() and distributed.is_initialized() else None
+    if distributed.is_available() and distributed.is_initialized():
+        rank: int = distributed.get_rank()
+        return rank
+    return None
 
 
 def _store() -> torch.distributed.Store:

@@ -37,7 +37,8 @@ _ENTRIES = 1024
 _ANY_PROCESS = 1
 _MARK_BITS = 16
 LESSONS_BYTES = 1024
-READS_AGAIN, SKIPS_ROUNDS = "a resume reads the data again", "a resume runs no round"
+READS_AGAIN = "a resume reads the data again"
+SKIPS_ROUNDS = "a resume runs no round"
 """Keys of ``learned``: the lessons that a resume has taken. They are stored with the snapshot."""
 
 
@@ -50,7 +51,7 @@ class LateHash:
 
     @property
     def is_there(self) -> bool:
-        return all(each.is_there for each in self.samples)
+        return all(sample.is_there for sample in self.samples)
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,8 +66,11 @@ Number = int | Late | LateHash
 
 def sum_of_losses(losses: Sequence[Arriving]) -> int:
     """Return the bits of the sum, which ``as_loss`` reads. 0 if there is none."""
-    bits = int.from_bytes(struct.pack("<d", sum(float(each.wait()) for each in losses)), "little")
-    return bits | 1 if losses else 0  # so a loss of 0.0 is not taken for none
+    if not losses:
+        return 0
+    total = sum(float(loss.wait()) for loss in losses)
+    bits = int.from_bytes(struct.pack("<d", total), "little")
+    return bits | 1  # so a loss of 0.0 is not taken for none
 
 
 def as_loss(number: int) -> float:
@@ -78,19 +82,24 @@ def moved(before: Late, after: Late, ignored_ulps: int) -> int:
 
     A change of at most ``ignored_ulps`` units in the last place does not count.
     """
-    then = before.pieces()
+    old_pieces = before.pieces()
     bits = 0
-    for key, now in after.pieces().items():
-        if any(abs(old - new) > ignored_ulps for old, new in zip(then.get(key, now), now, strict=False)):
-            bits |= 1 << (_MARK_BITS + key[0])
+    for key, new_values in after.pieces().items():
+        old_values = old_pieces.get(key, new_values)
+        if any(abs(old - new) > ignored_ulps for old, new in zip(old_values, new_values, strict=False)):
+            tensor_index, _ = key
+            bits |= 1 << (_MARK_BITS + tensor_index)
+
     if before.seed != after.seed:  # the samples are of other tensors
         return 0
-    return bits | after.seed % (1 << _MARK_BITS) | 1
+    seed_tag = after.seed % (1 << _MARK_BITS)
+    return bits | seed_tag | 1
 
 
 def standing(then: int, now: int) -> int:
     """Return the bits of the tensors that have changed in one result of ``moved`` and not in the other."""
-    if (then ^ now) % (1 << _MARK_BITS) == 0:
+    has_same_seed_tag = (then ^ now) % (1 << _MARK_BITS) == 0
+    if has_same_seed_tag:
         return then & ~now
     return 0
 
@@ -104,18 +113,21 @@ def awaited(number: Number) -> int:
 
 def hash_of_batch(arguments: tuple[Sequence[object], Mapping[str, object]]) -> Number:
     """Return a hash of the shapes and of some elements of the tensors, 0 if there are none."""
-    tensors = [each for each in leaves((*arguments[0], *arguments[1].values()), 3) if isinstance(each, torch.Tensor)]
+    args, kwargs = arguments
+    tensors = [leaf for leaf in leaves((*args, *kwargs.values()), 3) if isinstance(leaf, torch.Tensor)]
     try:
-        samples = [sampled(each) for each in tensors[:MAX_TENSORS]]
+        samples = [sampled(tensor) for tensor in tensors[:MAX_TENSORS]]
     except CaptureError:
         return 0
     if not samples:
         return 0
-    seed = xxhash.xxh3_64_intdigest(repr([list(each.shape) for each in tensors]).encode())
-    parts = [Arriving(each) if each.is_cuda else each.clone() for each in samples]
 
-    def number() -> int:
-        arrived = (each.wait() if isinstance(each, Arriving) else each for each in parts)
+    shapes = [list(tensor.shape) for tensor in tensors]
+    seed = xxhash.xxh3_64_intdigest(repr(shapes).encode())
+    parts = [Arriving(sample) if sample.is_cuda else sample.clone() for sample in samples]
+
+    def digest() -> int:
+        arrived = (part.wait() if isinstance(part, Arriving) else part for part in parts)
         return xxhash.xxh3_64_intdigest(b"".join(map(as_bytes, arrived)), seed=seed)
 
     def sketch() -> int:
@@ -130,10 +142,12 @@ def hash_of_batch(arguments: tuple[Sequence[object], Mapping[str, object]]) -> N
                 exact.update(as_bytes(values))
         return make_sketch(exact.intdigest(), floats)
 
-    late = [each for each in parts if isinstance(each, Arriving)]
-    if any(each.is_cuda and _is_inexact(each) for each in samples):
-        return NoisyBatch(late, number, sketch)
-    return LateHash(late, number) if late else number()
+    pending = [part for part in parts if isinstance(part, Arriving)]
+    if any(sample.is_cuda and _is_inexact(sample) for sample in samples):
+        return NoisyBatch(pending, digest, sketch)
+    if pending:
+        return LateHash(pending, digest)
+    return digest()
 
 
 def _is_inexact(tensor: torch.Tensor) -> bool:
@@ -188,8 +202,10 @@ class StepHashes:
         self.process = _new_process()
         self.until = -1
         """The last step that is hashed."""
-        self._memory = memory[len(memory) - len(_SUBJECTS) * _ENTRIES * _ENTRY.size :]
-        self.lessons = Lessons(memory[: len(memory) - len(self._memory)][-LESSONS_BYTES:])
+        table_bytes = len(_SUBJECTS) * _ENTRIES * _ENTRY.size
+        self._memory = memory[len(memory) - table_bytes :]
+        before_table = memory[: len(memory) - len(self._memory)]
+        self.lessons = Lessons(before_table[-LESSONS_BYTES:])
         self._late: deque[tuple[Number, Subject, int]] = deque()
 
     @property
@@ -216,17 +232,22 @@ class StepHashes:
         self.poll()
 
     def poll(self, *, waits: bool = False) -> None:
-        while self._late and (isinstance(self._late[0][0], int) or waits or self._late[0][0].is_there):
-            number, subject, step = self._late.popleft()
-            process = _ANY_PROCESS if subject == "saved" else self.process
-            entry = _SUBJECTS.index(subject) * _ENTRIES + step % _ENTRIES
-            _ENTRY.pack_into(self._memory, entry * _ENTRY.size, process, step, sketch_of(number) or awaited(number))
+        while self._late:
+            value, _, _ = self._late[0]
+            if not (isinstance(value, int) or waits or value.is_there):
+                return
+
+            value, kind, step = self._late.popleft()
+            process = _ANY_PROCESS if kind == "saved" else self.process
+            entry = _SUBJECTS.index(kind) * _ENTRIES + step % _ENTRIES
+            _ENTRY.pack_into(self._memory, entry * _ENTRY.size, process, step, sketch_of(value) or awaited(value))
 
     def of(self, process: int, subject: Subject) -> dict[int, int]:
         """Return the hashes that this process has left, by step."""
         size = _ENTRIES * _ENTRY.size
-        entries = _ENTRY.iter_unpack(self._memory[_SUBJECTS.index(subject) * size :][:size])
-        return {step: number for owner, step, number in entries if owner == process and number}
+        start = _SUBJECTS.index(subject) * size
+        entries = _ENTRY.iter_unpack(self._memory[start : start + size])
+        return {step: value for owner, step, value in entries if owner == process and value}
 
     def last_saved_step(self) -> int:
         """Return the last step at which the program has saved on this host, or 0."""
@@ -234,4 +255,5 @@ class StepHashes:
 
     def step_saved_with(self, fingerprint: int) -> int | None:
         """Return the last step at which the program has saved these parameters."""
-        return max((step for step, each in self.of(_ANY_PROCESS, "saved").items() if each == fingerprint), default=None)
+        saves = self.of(_ANY_PROCESS, "saved")
+        return max((step for step, weights in saves.items() if weights == fingerprint), default=None)

@@ -82,7 +82,8 @@ class ResumeAttempt:
     @property
     def stop(self) -> Stop:
         """Why an earlier job has left its loop at the step of the snapshot."""
-        return Stop.of(self.engine.learned if self.settings.is_new_job else {}, self.captured.step)
+        learned = self.engine.learned if self.settings.is_new_job else {}
+        return Stop.of(learned, self.captured.step)
 
     @contextlib.contextmanager
     def part(self, what: str, *, is_needed: bool = False) -> Iterator[None]:
@@ -95,8 +96,10 @@ class ResumeAttempt:
             yield
         except Exception as error:
             pass_on(error)
-            has_other_way = self.writer_class.HAS_OTHER_WAYS and not self.settings.direct
-            if isinstance(error, (*OUT_OF_MEMORY, VaultError, ResumeError, TooShort)) or (is_needed and has_other_way):
+            if isinstance(error, (*OUT_OF_MEMORY, VaultError, ResumeError, TooShort)):
+                raise
+            has_fallback = self.writer_class.HAS_OTHER_WAYS and not self.settings.direct
+            if is_needed and has_fallback:
                 raise
             self.proof.findings.differences.append(f"{what} could not be restored ({describe(error):.300})")
 

@@ -93,6 +93,7 @@ class Builder:
         self._final = final
         self._failing = failing
         self._own_step = own_step
+
         self.rounds = RoundRunner(engine, seeker, captured.route, self._go_on)
         self._stretch: Stretch | None = None
         self._later: list[Stretch] | None = None
@@ -107,35 +108,48 @@ class Builder:
 
     def agree(self, fresh: Walk) -> bool:
         """Return False if a rank has a reason against rounds. All ranks call it, with the walk after their set-up."""
-        has_parameters = any(issubclass(type(each), torch.nn.Parameter) for each in fresh.objects)
+        attempt = self._attempt
+        learned = self._engine.learned
+        has_parameters = any(issubclass(type(obj), torch.nn.Parameter) for obj in fresh.objects)
         if not (has_parameters or self._engine.objects.optimizers) and len(self._captured.route.running) > 1:
             self._has_own_model = True  # that of the first fold or trial, which the earlier baseline has
-        room = KEPT_BYTES
-        numpy = sys.modules.get("numpy")
-        for each in fresh.objects:  # before any rank begins a round, since ranks may share a mapped file
-            if numpy and type(each) in (numpy.ndarray, numpy.memmap) and each.flags.writeable and each.nbytes <= room:
-                room -= each.nbytes
-                self._arrays.append((each, numpy.array(each)))
-        attempt = self._attempt
-        final = self._final
-        lessons = self._attempt.hashes.lessons.before
-        learned = self._engine.learned
+        self._back_up_arrays(fresh.objects)  # before any rank begins a round, since ranks may share a mapped file
+
+        hints = attempt.hashes.lessons.before
         failures = attempt.settings.failures
-        has_failed = bool(failures and (lessons.get("in_round") or lessons.get("other_structure")))
+        caused_last_failure = bool(failures and (hints.get("in_round") or hints.get("other_structure")))
+        has_failed = caused_last_failure or SKIPS_ROUNDS in learned
+
         is_at_step = self._own_step == self._captured.step
-        may_train_on = not is_at_step and (failures or final.has_new_settings)
-        is_finished = bool(self._captured.route.exit) and not may_train_on and attempt.stop.cause != "clock"
+        may_keep_training = not is_at_step and (failures or self._final.has_new_settings)
+        is_finished = bool(self._captured.route.exit) and not may_keep_training and attempt.stop.cause != "clock"
         # The code after the loop needs the late objects too. A loop that begins at its end has no iteration to rerun.
         changes = self._captured.notes.changes or ()
         needs_objects = not is_at_step and structure.lacks_objects(changes, self._captured.graph, fresh.graph)
-        reasons = [has_failed or SKIPS_ROUNDS in learned, is_at_step and final.counts_items, is_finished, needs_objects]
-        have_failed, would_pass_place, are_finished, need_objects = ranks.of_any_rank(reasons, "rounds")
-        are_finished = are_finished and not need_objects
-        if have_failed:
+        would_overshoot = is_at_step and self._final.counts_items
+
+        flags = [has_failed, would_overshoot, is_finished, needs_objects]
+        any_failed, any_would_overshoot, any_finished, any_needs_objects = ranks.of_any_rank(flags, "rounds")
+        if any_failed:
             learned[SKIPS_ROUNDS] = True
-        if (have_failed or would_pass_place) and not are_finished:
+        if any_finished and not any_needs_objects:
+            return False
+        if any_failed or any_would_overshoot:
             attempt.proof.findings.unseen.append(NO_ROUND)
-        return not (have_failed or would_pass_place or are_finished)
+            return False
+        return True
+
+    def _back_up_arrays(self, objects: Sequence[Any]) -> None:
+        """Copy the writable NumPy arrays among ``objects``, up to ``KEPT_BYTES`` in total."""
+        numpy = sys.modules.get("numpy")
+        if numpy is None:
+            return
+
+        remaining_bytes = KEPT_BYTES
+        for obj in objects:
+            if type(obj) in (numpy.ndarray, numpy.memmap) and obj.flags.writeable and obj.nbytes <= remaining_bytes:
+                remaining_bytes -= obj.nbytes
+                self._arrays.append((obj, numpy.array(obj)))
 
     def begin(self) -> None:
         """Call it at the first loop."""
@@ -145,10 +159,10 @@ class Builder:
 
     def at_last_head(self, frame: FrameType) -> bool:
         """Begin the rounds that are due at the head to which the seeker has led. Return False if there are none."""
-        if (stretch := self._stretch) is not None:
+        if (step_range := self._stretch) is not None:
             self.writer.write(frame, None, moves=True)
-            assert stretch.end is not None
-            self._run(stretch.end_step - stretch.step, stretch.end.running[-1])
+            assert step_range.end is not None
+            self._run(step_range.end_step - step_range.step, step_range.end.running[-1])
         elif self._later is None and not self._captured.route.exit:
             self._run()
         return self._seeker.is_running
@@ -156,13 +170,22 @@ class Builder:
     def _run(self, steps: int = 1, until: Site | None = None) -> None:
         self._attempt.hashes.lessons.keep(in_round=True)
         self._sandbox.begin_round()
-        if (compiler := sys.modules.get("torch._dynamo.callback")) is not None and self._later is None:
-            ours, callbacks = self._engine.ours, compiler.callback_handler  # a traced compiler is several times slower
-            begin = lambda *_: ours.__enter__()
-            end = lambda *_: ours.__exit__()
-            self._compiling.callback(callbacks.remove_start_callback, callbacks.register_start_callback(begin))
-            self._compiling.callback(callbacks.remove_end_callback, callbacks.register_end_callback(end))
+        if self._later is None:
+            self._exempt_compiler()
         self.rounds.begin(steps, until)
+
+    def _exempt_compiler(self) -> None:
+        """Pause tracing while ``torch.compile`` compiles, because a traced compiler is several times slower."""
+        module = sys.modules.get("torch._dynamo.callback")
+        if module is None:
+            return
+
+        internal_scope = self._engine.ours
+        callbacks = module.callback_handler
+        on_start = callbacks.register_start_callback(lambda *_: internal_scope.__enter__())
+        self._compiling.callback(callbacks.remove_start_callback, on_start)
+        on_end = callbacks.register_end_callback(lambda *_: internal_scope.__exit__())
+        self._compiling.callback(callbacks.remove_end_callback, on_end)
 
     def stop(self) -> None:
         self._engine.ours.watch(None)
@@ -177,7 +200,8 @@ class Builder:
             self._has_seen_forward = True
             self._final.note_first_forward()
         if self._later is None:
-            self._batches += leaves((*arguments[0], *arguments[1].values()), 3)
+            args, kwargs = arguments
+            self._batches += leaves((*args, *kwargs.values()), 3)
             self._contents.watch_sources(frame, arguments)
 
     def stepped(self) -> None:
@@ -192,58 +216,84 @@ class Builder:
         """See ``RoundRunner``."""
         with self._failing():
             self._sandbox.end_round()
-            self._keep_classes(running[-1][0])
+            innermost_frame, _ = running[-1]
+            self._keep_classes(innermost_frame)
             self._engine.count_evaluations(counts=self._captured.notes.evaluation_counts)
-            if self._stretch is not None:
-                made = self._stretch.end_step
-            else:
-                made = self._own_step
-            is_same_round = self._later is None and self._has_own_model
-            if self._later is None:
-                self._later = self._lacking(running[-1][0])
-            self._stretch = self._later.pop(0) if self._later else None
-            if self._stretch is not None:
-                self.writer = self._final.for_stretch(_Earlier(self._captured, self._stretch))
-                is_same_round = False
-            else:
-                self._finish()
-                is_same_round = is_same_round or self._is_in_captured_round(running, made)
-            self._seeker.aim_at(self._stretch.route if self._stretch else self._captured.route)
-            sites = self._seeker.route.running
-            is_there = len(sites) == len(running) and all(
-                self._seeker.site_of(frame, each.loop) == site
-                for site, (frame, each) in zip(sites, running, strict=True)
+
+            is_same_iteration = self._advance_target(running, innermost_frame)
+            can_stay = (
+                self._is_in_target_loops(running)
+                and not self._seeker.route.exit
+                and (is_same_iteration or len(running) == 1)
             )
-            is_same_round = is_there and not self._seeker.route.exit and (is_same_round or len(running) == 1)
             # Ranks may have different outer loops. If one enters its loops again, their collectives run again too.
-            (enters_again,) = ranks.of_any_rank([not is_same_round], f"same round {next(self._agreements)}")
-            is_same_round = not enters_again
-            if is_same_round and not self._has_own_model:
-                for frame, each in running[:-1]:
-                    self._final.take_items(frame, each.loop)
-            return is_same_round
+            (must_reenter,) = ranks.of_any_rank([not can_stay], f"same round {next(self._agreements)}")
+            if must_reenter:
+                return False
+
+            if not self._has_own_model:
+                for frame, outer in running[:-1]:
+                    self._final.take_items(frame, outer.loop)
+            return True
+
+    def _advance_target(self, running: Loops, innermost_frame: FrameType) -> bool:
+        """Aim the seeker at the next warm-up iteration, or at the restore point if none is left.
+
+        Returns:
+            Whether that target is in the current iteration of all outer loops.
+        """
+        if self._stretch is not None:
+            reached_step = self._stretch.end_step
+        else:
+            reached_step = self._own_step
+        ran_in_captured_iteration = self._later is None and self._has_own_model
+        if self._later is None:
+            self._later = self._lacking(innermost_frame)
+
+        if self._later:
+            self._stretch = self._later.pop(0)
+            self.writer = self._final.for_stretch(_Earlier(self._captured, self._stretch))
+            self._seeker.aim_at(self._stretch.route)
+            return False
+
+        self._stretch = None
+        self._finish()
+        is_same_iteration = ran_in_captured_iteration or self._is_in_captured_round(running, reached_step)
+        self._seeker.aim_at(self._captured.route)
+        return is_same_iteration
+
+    def _is_in_target_loops(self, running: Loops) -> bool:
+        """Return whether the running loops are exactly those on the seeker's call path."""
+        sites = self._seeker.route.running
+        if len(sites) != len(running):
+            return False
+        for site, (frame, active) in zip(sites, running, strict=True):
+            if self._seeker.site_of(frame, active.loop) != site:
+                return False
+        return True
 
     def _is_in_captured_round(self, running: Loops, made: int) -> bool:
         """Return whether all outer loops are in their captured rounds. ``made``: the step before the last one that
         has run. The variable of a ``for`` loop shows that best."""
         has_begun = self._captured.notes.learned.get(ROUND_BEGAN, made + 1) <= made
-        found = [self._final.is_in_round(frame, each.loop) for frame, each in running[:-1]]
-        if found and found[0] is None:  # only the round of the outermost loop is noted
-            found[0] = has_begun
-        return all(found)
+        matches = [self._final.is_in_round(frame, outer.loop) for frame, outer in running[:-1]]
+        if matches and matches[0] is None:  # only the round of the outermost loop is noted
+            matches[0] = has_begun
+        return all(matches)
 
     def _lacking(self, frame: FrameType) -> list[Stretch]:
         """Return the stretches of any rank that lacks a change. Each rank has kept those of its own changes."""
         notes = self._captured.notes
         changes = notes.changes or ()
-        lacks = self._contents.other_structure(changes, frame, has_new_settings=self._final.has_new_settings)
-        if lacks or self._lacks_objects(frame):
-            mine = notes.learned.get(structure.BUILDING, "")
+        differences = self._contents.other_structure(changes, frame, has_new_settings=self._final.has_new_settings)
+        if differences or self._lacks_objects(frame):
+            local_ranges = notes.learned.get(structure.BUILDING, "")
         else:
-            mine = ""
-        (packed,) = ranks.first_texts([mine], "stretches", is_patient=True)
-        since = notes.learned.get(ROUND_BEGAN, 0) if self._has_own_model else 0
-        return [each for each in structure.unpack(packed) if each.step >= since]
+            local_ranges = ""
+
+        (packed,) = ranks.first_texts([local_ranges], "stretches", is_patient=True)
+        first_step = notes.learned.get(ROUND_BEGAN, 0) if self._has_own_model else 0
+        return [step_range for step_range in structure.unpack(packed) if step_range.step >= first_step]
 
     def _lacks_objects(self, frame: FrameType) -> bool:
         changes = self._captured.notes.changes or ()
@@ -258,12 +308,14 @@ class Builder:
 
     def _finish(self) -> None:
         self._attempt.hashes.lessons.keep(in_round=False)
-        for array, before in self._arrays:
-            if array.shape == before.shape and array.tobytes() != before.tobytes():
-                array[...] = before
+        for array, backup in self._arrays:
+            if array.shape == backup.shape and array.tobytes() != backup.tobytes():
+                array[...] = backup
+
         objects = self._engine.objects
-        held = {f"{BESIDE}{at}": each for at, each in enumerate(objects.roots)}
-        self._final.fill_in_place(list(_built(self._contents.walk(held, []), self._batches)))
+        models = {f"{BESIDE}{index}": model for index, model in enumerate(objects.roots)}
+        self._final.fill_in_place(list(_built(self._contents.walk(models, []), self._batches)))
+
         self.writer = self._final
         self._arrays = []
         self._batches = []
@@ -272,17 +324,17 @@ class Builder:
 
 def _built(found: Walk, batches: Sequence[Any]) -> Iterator[object]:
     """Yield the containers and tensors that the rounds have given to the models. A library may hold them too."""
-    of_data = {each.untyped_storage().data_ptr() for each in batches if _has_memory(each)}
-    taken = set(map(id, batches))
-    for node, each in zip(found.graph, found.objects, strict=True):
-        if node.first is not None or id(each) in taken or (node.kind is Kind.TENSOR and node.items):  # a view
+    batch_storages = {obj.untyped_storage().data_ptr() for obj in batches if _has_memory(obj)}
+    seen = set(map(id, batches))
+    for node, obj in zip(found.graph, found.objects, strict=True):
+        if node.first is not None or id(obj) in seen or (node.kind is Kind.TENSOR and node.items):  # a view
             continue
         if node.kind is Kind.OBJECT:
-            yield each
-        elif _has_memory(each) and not each.requires_grad and each.data_ptr() not in taken:
-            taken.add(each.data_ptr())
-            if each.untyped_storage().data_ptr() not in of_data:
-                yield each
+            yield obj
+        elif _has_memory(obj) and not obj.requires_grad and obj.data_ptr() not in seen:
+            seen.add(obj.data_ptr())
+            if obj.untyped_storage().data_ptr() not in batch_storages:
+                yield obj
 
 
 def _has_memory(value: Any) -> bool:
@@ -292,15 +344,23 @@ def _has_memory(value: Any) -> bool:
 def _makes_model(captured: Captured) -> bool:
     """Return whether a loop, or the code between two loops, has made all parameters that are trained now."""
     graph = captured.graph
-    used = captured.notes.used["roots"]
-    roots = [graph[0].parts()[f"{BESIDE}roots {at}"] for at, step in enumerate(used) if step >= captured.step - 1]
-    waiting = [graph[part[0]] for part in roots]
+    last_used = captured.notes.used["roots"]
+    model_refs = [
+        graph[0].parts()[f"{BESIDE}roots {index}"] for index, step in enumerate(last_used) if step >= captured.step - 1
+    ]
+    modules = [graph[reference[0]] for reference in model_refs]
+
     parameters = []
-    for node in waiting:  # the list grows
-        members = [(name, graph[part[0]]) for name, part in node.parts().items() if nodes.is_node(part)]
-        waiting += [each for name, each in members if str(name)[0] == "/"]
-        parameters += [each for name, each in members if str(name)[0] == "."]
-    return bool(parameters) and all(each.first is None for each in parameters)
+    for module in modules:  # the list grows
+        for name, part in module.parts().items():
+            if not nodes.is_node(part):
+                continue
+            member = graph[part[0]]
+            if str(name).startswith("/"):
+                modules.append(member)
+            elif str(name).startswith("."):
+                parameters.append(member)
+    return bool(parameters) and all(parameter.first is None for parameter in parameters)
 
 
 class _Earlier(Captured):
@@ -348,35 +408,29 @@ class RoundRunner:
 
     def stepped(self) -> None:
         """Note an optimizer step in a loop. Raises ResumeError."""
-        beyond = self._engine.rounds.count - self._last_step
-        if beyond > SPARE_STEPS:
+        extra_steps = self._engine.rounds.count - self._last_step
+        if extra_steps > SPARE_STEPS:
             raise ResumeError(
-                "the program has not come back to the head of its loop after the round that it had to run"
+                "the training loop iteration that was rerun for the resume did not end: the program ran more than"
+                f" {SPARE_STEPS} extra optimizer steps without returning to the top of the loop"
             )
-        self._loops = self._engine.loops.training if beyond >= 0 else ()
+        if extra_steps >= 0:
+            self._loops = self._engine.loops.training
+        else:
+            self._loops = ()
 
     # -- going back ----------------------------------------------------------------------------------------------------
 
     def _follow(self, frame: FrameType) -> None:
         """Handle the beginning of a line in a function on the route."""
         if self._outermost is None and self._loops and self._is_over(frame):
-            if self._until is None:
-                loops = self._loops
-            else:
-                loops = self._engine.loops.place(frame).loops
-            by_code = {each.f_code: each for each in stack(frame)}
-            running = [(by_code[each.code], each) for each in loops if each.code in by_code]
-            if self._on_over(running) and running[-1][0] is frame and running[-1][1].loop.has(frame.f_lineno):
-                loop = running[-1][1].loop
-                if frame.f_lasti != loop.head and _head_line(frame, loop) > loop.statement.last:
-                    _jump(frame, _head_line(frame, loop))
-                self._seeker.seek_again(frame, loop, is_at_head=True)
-                return
-            self._outermost = running[0][1]
+            self._end_iteration(frame)
         if self._outermost is None:
             return
+
         if frame.f_code is not self._outermost.code:
             raise _Back
+
         loop = self._outermost.loop
         if loop.has(frame.f_lineno):  # else it was the loop's last round
             for line in (_head_line(frame, loop), loop.statement.first):  # a direct jump could end behind the loop
@@ -386,13 +440,33 @@ class RoundRunner:
         self._outermost = None
         self._seeker.seek_again(frame, loop, is_at_head=False)
 
+    def _end_iteration(self, frame: FrameType) -> None:
+        """Continue at the head of the innermost loop if possible. Otherwise start unwinding to the outermost loop."""
+        if self._until is None:
+            loops = self._loops
+        else:
+            loops = self._engine.loops.place(frame).loops
+        frames_by_code = {caller.f_code: caller for caller in stack(frame)}
+        running = [(frames_by_code[active.code], active) for active in loops if active.code in frames_by_code]
+
+        can_stay = self._on_over(running)
+        innermost_frame, innermost = running[-1]
+        loop = innermost.loop
+        if can_stay and innermost_frame is frame and loop.has(frame.f_lineno):
+            if frame.f_lasti != loop.head and _head_line(frame, loop) > loop.statement.last:
+                _jump(frame, _head_line(frame, loop))
+            self._seeker.seek_again(frame, loop, is_at_head=True)
+        else:
+            _, self._outermost = running[0]
+
     def _is_over(self, frame: FrameType) -> bool:
         if self._until is not None:
             heads = (loop for loop in function_of(frame).loops if loop.head == frame.f_lasti)
             return any(is_loop(self._until, frame, loop) for loop in heads)
+
         *outer, inner = self._loops
         if frame.f_code is not inner.code:
-            return any(frame.f_code is each.code for each in outer)
+            return any(frame.f_code is active.code for active in outer)
         is_in_body = inner.loop.statement.last < frame.f_lineno <= inner.loop.end and frame.f_lasti != inner.loop.head
         return not is_in_body or loop_end.leaves_at(frame, inner.loop)
 
@@ -403,12 +477,14 @@ class RoundRunner:
     def _catching(self, code: CodeType, called: Callable[..., object], /, *args: object, **kwargs: object) -> object:
         try:
             result = called(*args, **kwargs)
-        except _Back as back:
-            self._come_back(code, back)
+        except _Back as unwind:
+            self._come_back(code, unwind)
             return nothing_for(sys._getframe())
+
         if type(result) is GeneratorType:
             flow = flow_of(sys._getframe(1).f_code)
-            following = flow.instructions[flow.index(sys._getframe(1).f_lasti) + 1 :][:2]
+            next_index = flow.index(sys._getframe(1).f_lasti) + 1
+            following = flow.instructions[next_index : next_index + 2]
             if any(map(begins_delegation, following)):
                 return self._delegating(code, result)
         return result
@@ -416,8 +492,8 @@ class RoundRunner:
     def _delegating(self, code: CodeType, generator: _Generator) -> _Generator:
         try:
             return (yield from generator)
-        except _Back as back:
-            self._come_back(code, back)
+        except _Back as unwind:
+            self._come_back(code, unwind)
             return NOTHING
 
     def _come_back(self, code: CodeType, back: _Back) -> None:
@@ -433,25 +509,37 @@ class RoundRunner:
             self._evaluations.clear()
             return
         self._evaluations[id(module)] += 1
-        if self._evaluations[id(module)] < EVALUATIONS or not any(each.requires_grad for each in module.parameters()):
+        if self._evaluations[id(module)] < EVALUATIONS:
             return
+        if not any(parameter.requires_grad for parameter in module.parameters()):
+            return
+
         is_in_training = False
-        for each in stack(frame):
-            loops = function_of(each).running(each)
-            flow = flow_of(each.f_code)
-            of_training = (at for at, loop in enumerate(loops, 1) for site in self._sites if is_loop(site, each, loop))
-            outer = max(of_training, default=0)
-            is_in_training |= outer > 0
-            if not is_in_training or each.f_code in WITHIN_A_STEP:
-                continue
-            is_asking = flow.instructions[flow.index(each.f_lasti)].opname in ("FOR_ITER", "SEND")
-            slots = flow.iterators(each.f_lasti)[sum(loop.target is not None for loop in loops[:outer]) :]
-            for slot in slots[:-1] if is_asking else slots:  # a running instruction has taken the last one
-                if operator.length_hint(frames.on_stack(each, slot), FEW_ITEMS + 1) > FEW_ITEMS:
-                    frames.put_on_stack(each, slot, iter(()))
-            if not _collects_data(each.f_code):
-                for loop in (loop for loop in loops[outer:] if loop.target is None):
-                    self._seeker.end_loop(each, loop)
+        for caller in stack(frame):
+            loops = function_of(caller).running(caller)
+            training_depth = 0
+            for depth, loop in enumerate(loops, 1):
+                if any(is_loop(site, caller, loop) for site in self._sites):
+                    training_depth = depth
+                    is_in_training = True
+            if is_in_training and caller.f_code not in WITHIN_A_STEP:
+                self._end_evaluation_loops(caller, loops, training_depth)
+
+    def _end_evaluation_loops(self, frame: FrameType, loops: Sequence[SourceLoop], training_depth: int) -> None:
+        """End the frame's running ``loops`` after their current iteration, except the first ``training_depth``."""
+        flow = flow_of(frame.f_code)
+        training_for_loops = [loop for loop in loops[:training_depth] if loop.target is not None]
+        slots = flow.iterators(frame.f_lasti)[len(training_for_loops) :]
+        if flow.instructions[flow.index(frame.f_lasti)].opname in ("FOR_ITER", "SEND"):
+            slots = slots[:-1]  # a running instruction has taken the last one
+        for slot in slots:
+            if operator.length_hint(frames.on_stack(frame, slot), FEW_ITEMS + 1) > FEW_ITEMS:
+                frames.put_on_stack(frame, slot, iter(()))
+
+        if not _collects_data(frame.f_code):
+            for loop in loops[training_depth:]:
+                if loop.target is None:
+                    self._seeker.end_loop(frame, loop)
 
 
 def _collects_data(code: CodeType) -> bool:
@@ -467,12 +555,18 @@ def _head_line(frame: FrameType, loop: SourceLoop) -> int:
 def _open_blocks(frame: FrameType) -> dict[int, Callable[..., object]]:
     """Return the ``__exit__`` of each ``with`` block that this frame is in, by its slot on the stack."""
     flow = flow_of(frame.f_code)
-    found = {}
-    held = [frames.on_stack(frame, slot) for slot in range(flow.depths[flow.index(frame.f_lasti)])]
-    for at, each in enumerate(held):
-        if getattr(each, "__name__", "") == "__exit__":  # since Python 3.14 its object has a slot of its own
-            found[at] = each if hasattr(each, "__self__") else functools.partial(each, held[at + 1])
-    return found
+    depth = flow.depths[flow.index(frame.f_lasti)]
+    values = [frames.on_stack(frame, slot) for slot in range(depth)]
+
+    exits = {}
+    for slot, value in enumerate(values):
+        if getattr(value, "__name__", "") != "__exit__":
+            continue
+        if hasattr(value, "__self__"):
+            exits[slot] = value
+        else:  # since Python 3.14 its object has a slot of its own
+            exits[slot] = functools.partial(value, values[slot + 1])
+    return exits
 
 
 def _is_between_statements(frame: FrameType) -> bool:
@@ -481,10 +575,10 @@ def _is_between_statements(frame: FrameType) -> bool:
     flow = flow_of(frame.f_code)
     blocks = _open_blocks(frame)
     depth = flow.depths[flow.index(frame.f_lasti)]
-    kept = len(flow.iterators(frame.f_lasti)) * ITERATOR_SLOTS
-    kept += len(blocks) * (2 if sys.version_info >= (3, 14) else 1)
+    slots_per_block = 2 if sys.version_info >= (3, 14) else 1
+    resting_depth = len(flow.iterators(frame.f_lasti)) * ITERATOR_SLOTS + len(blocks) * slots_per_block
     is_leaving_block = any(slot >= flow.depths[flow.lines.index(frame.f_lineno)] for slot in blocks)
-    return depth <= kept and not is_leaving_block
+    return depth <= resting_depth and not is_leaving_block
 
 
 def _jump(frame: FrameType, line: int) -> None:
@@ -495,6 +589,7 @@ def _jump(frame: FrameType, line: int) -> None:
     with warnings.catch_warnings(), contextlib.suppress(ValueError):  # the seeker then finds the next head, or fails
         warnings.simplefilter("ignore")  # of variables that are not assigned yet
         frame.f_lineno = line  # type: ignore[misc]
-    for slot, leave in reversed(blocks.items()):
+
+    for slot, exit_block in reversed(blocks.items()):
         if slot >= flow.depths[flow.index(frame.f_lasti)]:
-            leave(None, None, None)
+            exit_block(None, None, None)

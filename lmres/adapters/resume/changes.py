@@ -45,32 +45,40 @@ class Changes:
     @property
     def lives(self) -> list[tuple[Any, Any]]:
         """The values that identify the two processes, as texts and as numbers."""
-        then = self.then.life
-        now = self.now.life
-        texts = [(then[key], now[key]) for key in then.keys() & now.keys() if then[key] != now[key]]
-        return [*texts, *((int(a), int(b)) for a, b in texts if a.isdigit() and b.isdigit())]
+        old_ids = self.then.life
+        new_ids = self.now.life
+        texts = [
+            (old_ids[key], new_ids[key]) for key in old_ids.keys() & new_ids.keys() if old_ids[key] != new_ids[key]
+        ]
+        numbers = [(int(old), int(new)) for old, new in texts if old.isdigit() and new.isdigit()]
+        return [*texts, *numbers]
 
     @property
     def typed(self) -> list[VariableDifference]:
         """The numbers of the command line that differ."""
-        then = self.then.numbers
-        now = self.now.numbers
-        return [VariableDifference(key, then.get(key, MISSING), now[key]) for key in now if then.get(key) != now[key]]
+        old = self.then.numbers
+        new = self.now.numbers
+        return [VariableDifference(key, old.get(key, MISSING), new[key]) for key in new if old.get(key) != new[key]]
 
     def has_read_step(self, found: Collection[VariableDifference]) -> bool:
         """Return whether the program holds the step to resume at. It may start its loop there, like one that loads."""
-        then, now = (int(each.life.get("LMRES_RESUME_STEP") or 0) for each in (self.then, self.now))
-        pairs = ((each.then, each.now) for each in found if each.is_settled)
-        return then != now and any(pair in ((then, now), (then + 1, now + 1)) for pair in pairs)
+        old_step = int(self.then.life.get("LMRES_RESUME_STEP") or 0)
+        new_step = int(self.now.life.get("LMRES_RESUME_STEP") or 0)
+        if old_step == new_step:
+            return False
+
+        step_pairs = ((old_step, new_step), (old_step + 1, new_step + 1))
+        return any((diff.then, diff.now) in step_pairs for diff in found if diff.is_settled)
 
     def sort(self, found: VariableDifference) -> Sort:
-        a = found.then
-        b = found.now
-        if type(b) in (int, float) and any(b == each.now for each in self.typed):
+        old = found.then
+        new = found.now
+        if type(new) in (int, float) and self._is_changed_argument(new):
             return "setting"
-        is_text = type(a) is type(b) is str
-        if is_text and ("/" in a or any(map(os.path.lexists, (a, b))) or (_STAMP.search(a) and _STAMP.search(b))):
-            return "process" if (a, b) in self.lives else "name"
+        if type(old) is type(new) is str and _are_output_names(old, new):
+            if (old, new) in self.lives:
+                return "process"
+            return "name"
         if not found.is_own or self._is_of_process(found):
             return "process"
         if self.before_load is not None:
@@ -79,60 +87,81 @@ class Changes:
 
     def settled(self, found: Iterable[VariableDifference], sort: Sort) -> list[VariableDifference]:
         """Return the differences of this sort among the values that the loop had not changed."""
-        return [each for each in found if each.is_settled and self.sort(each) == sort]
+        return [diff for diff in found if diff.is_settled and self.sort(diff) == sort]
 
     def other_data(
         self, found: Collection[VariableDifference], job_began_s: float, parameters: Iterable[str]
     ) -> list[VariableDifference]:
         """Return the differences that show other data: its values, or another path that was there before the job.
         A variable with entries named like ``parameters`` holds a checkpoint, and no data."""
-        keys = tuple(f"{name}']" for name in parameters if self.before_load is not None)
-        checkpoints = {each.path.partition("[")[0] for each in found if each.path.endswith(keys)}
+        parameter_suffixes = tuple(f"{name}']" for name in parameters if self.before_load is not None)
+        checkpoint_variables = {diff.path.partition("[")[0] for diff in found if diff.path.endswith(parameter_suffixes)}
 
-        def is_data(each: VariableDifference) -> bool:
-            if each.path.removeprefix("the length of ").partition("[")[0] in checkpoints:
+        def is_data(diff: VariableDifference) -> bool:
+            variable, _, _ = diff.path.removeprefix("the length of ").partition("[")
+            if variable in checkpoint_variables:
                 return False
-            if isinstance(each.then, Description) and isinstance(each.now, Description):
-                is_array = each.then.startswith(("a tensor", "an array"))
-                return is_array or (each.is_own and each.then == each.now)
-            if each.path.startswith("the length of"):
-                return self.sort(each) == "setting"
+            if isinstance(diff.then, Description) and isinstance(diff.now, Description):
+                is_array = diff.then.startswith(("a tensor", "an array"))
+                return is_array or (diff.is_own and diff.then == diff.now)
+            if diff.path.startswith("the length of"):
+                return self.sort(diff) == "setting"
             with contextlib.suppress(OSError, ValueError):
-                return self.sort(each) == "name" and os.stat(each.now).st_mtime < job_began_s  # noqa: PTH116
+                return self.sort(diff) == "name" and os.stat(diff.now).st_mtime < job_began_s  # noqa: PTH116
             return False
 
-        return [each for each in found if each.is_settled and is_data(each)]
+        return [diff for diff in found if diff.is_settled and is_data(diff)]
+
+    def _is_changed_argument(self, value: object) -> bool:
+        return any(value == argument.now for argument in self.typed)
 
     def _is_of_process(self, found: VariableDifference) -> bool:
-        a = found.then
-        b = found.now
-        if b is MISSING:  # the first round of a loop has made it, such as a function
-            return not str(a).startswith(("a tensor", "an array"))
-        if isinstance(a, Description):
-            return a.startswith(("a tensor [] ", "a tensor [1] ")) and "time" in found.path.rpartition(".")[2]
-        if type(a) is not type(b) or type(a) is bool:
+        old = found.then
+        new = found.now
+        if new is MISSING:  # the first round of a loop has made it, such as a function
+            return not str(old).startswith(("a tensor", "an array"))
+        if isinstance(old, Description):
+            is_scalar_tensor = old.startswith(("a tensor [] ", "a tensor [1] "))
+            return is_scalar_tensor and "time" in found.path.rpartition(".")[2]
+        if type(old) is not type(new) or type(old) is bool:
             return False
-        if (a, b) in self.lives:
-            is_telling = min(len(str(a)), len(str(b))) >= MIN_TELLING
-            return (
-                is_telling or not self.is_new_job or bool(re.search(r"(?i)life|gen|restart|attempt|resum", found.path))
+
+        if (old, new) in self.lives:
+            is_distinctive = min(len(str(old)), len(str(new))) >= MIN_TELLING
+            if is_distinctive or not self.is_new_job:
+                return True
+            return bool(re.search(r"(?i)life|gen|restart|attempt|resum", found.path))
+        if type(old) is str:
+            return any(
+                type(old_id) is str and len(old_id) >= MIN_TELLING and old.replace(old_id, new_id) == new
+                for old_id, new_id in self.lives
             )
-        if type(a) is str:
-            return any(type(x) is str and len(x) >= MIN_TELLING and a.replace(x, y) == b for x, y in self.lives)
-        is_large = any(low < a < high and low < b < high for low, high in (_ADDRESSES, _UNIX_TIMES, _UNIX_MS))
-        if type(a) is float and (CLOCKS.search(found.path) or (found.path.endswith("delta") and a != round(a, 9))):
-            return True  # nobody types such a delta
-        return is_large and "seed" not in found.path.lower()
+
+        is_address_or_time = any(
+            low < old < high and low < new < high for low, high in (_ADDRESSES, _UNIX_TIMES, _UNIX_MS)
+        )
+        if type(old) is float:
+            if CLOCKS.search(found.path):
+                return True
+            if found.path.endswith("delta") and old != round(old, 9):
+                return True  # nobody types such a delta
+        return is_address_or_time and "seed" not in found.path.lower()
 
     def overrules(self, name: object, then: object, now: object) -> bool:
         """Return whether a value comes from the program's own checkpoint, which the snapshot replaces. In a new
         job it may be a new setting too, unless it was that of a start without a checkpoint."""
         if self.before_load is None or type(then) is str:
             return False
-        if type(now) in (int, float, bool) and (
-            (name, now) in self.before_load or any(now == each.now for each in self.typed)
-        ):
+        is_number = type(now) in (int, float, bool)
+        if is_number and ((name, now) in self.before_load or self._is_changed_argument(now)):
             return False
         if type(now) is int and re.search(r"(?i)life|generation|restart|attempt|pid|port|rank|world", str(name)):
             return False
         return not self.is_new_job or then in _AT_A_FRESH_START
+
+
+def _are_output_names(old: str, new: str) -> bool:
+    """Return whether two strings look like paths, or both contain a timestamp or a random id."""
+    if "/" in old or os.path.lexists(old) or os.path.lexists(new):
+        return True
+    return bool(_STAMP.search(old) and _STAMP.search(new))

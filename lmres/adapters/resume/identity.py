@@ -51,7 +51,7 @@ class IdentityCheck:
 
     def __init__(self, attempt: ResumeAttempt, variables: Collection[VariableDifference]) -> None:
         self._attempt = attempt
-        self._variables = [each for each in variables if each.is_settled]
+        self._variables = [diff for diff in variables if diff.is_settled]
         self._inputs = attempt.contents.inputs
         self._now = describe_setup(attempt.engine.objects, self._inputs, with_weights=not attempt.unread)
         stored = attempt.engine.learned.get(IDENTITY)
@@ -60,65 +60,74 @@ class IdentityCheck:
         self._values: dict[str, str] = {}
         self._changed_variables: list[str] = []
         self._changed_files: list[str] = []
-        first = self._first
-        if first is not None and first.variables is not None and self._now.variables is not None:
-            if first.rank == self._now.rank:
-                self._values = self._inputs.variables(known=first.variables)
-                self._changed_variables = changed_names(first.variables, value_digests(self._values))
-            files = self._now.files if self._is_built else digests_of_files(first.files)
-            self._changed_files = [path for path, digest in files.items() if first.files.get(path, digest) != digest]
+
+        original = self._first
+        if original is not None and original.variables is not None and self._now.variables is not None:
+            if original.rank == self._now.rank:
+                self._values = self._inputs.variables(known=original.variables)
+                self._changed_variables = changed_names(original.variables, value_digests(self._values))
+            if self._is_built:
+                files = self._now.files
+            else:
+                files = digests_of_files(original.files)
+            self._changed_files = [path for path, digest in files.items() if original.files.get(path, digest) != digest]
 
     @functools.cached_property
     def changed_sources(self) -> list[str]:
         """The program's own source files that differ from those of the run's first start."""
-        earlier = {} if self._first is None else self._first.sources
-        return [path for path, digest in digests_of_files(earlier).items() if digest != earlier[path]]
+        if self._first is None:
+            return []
+        original = self._first.sources
+        return [path for path, digest in digests_of_files(original).items() if digest != original[path]]
 
     def other_start(self) -> list[str]:
         """Return how the seed and the initial weights differ."""
-        first = self._first
-        now = self._now
-        if first is None or first.rank != now.rank or self._has_loaded_own_checkpoint() or self._draws_seed():
+        original = self._first
+        current = self._now
+        if original is None or original.rank != current.rank or self._has_loaded_own_checkpoint() or self._draws_seed():
             return []
-        if None not in (first.seed, now.seed) and first.seed != now.seed:
-            return [f"the seed was {first.seed}, is {now.seed}"]
-        if self._attempt.resharding is None and _weights_differ(first.weights, now.weights):
+        if None not in (original.seed, current.seed) and original.seed != current.seed:
+            return [f"the seed was {original.seed}, is {current.seed}"]
+        if self._attempt.resharding is None and _weights_differ(original.weights, current.weights):
             return ["the initial weights differ"]
         return []
 
     def differences(self) -> list[str]:
         """Return all evidence of another training, causes first. Empty if the job may continue from the snapshot."""
-        configurations = [path for path in self._changed_files if path.endswith(CONFIG_SUFFIXES) or not self._is_built]
+        config_files = [path for path in self._changed_files if path.endswith(CONFIG_SUFFIXES) or not self._is_built]
         used_variables = [name for name in self._changed_variables if self._is_used(name)]
-        built = [*self.other_start(), *map(str, self._other_values())]
+        effects = [*self.other_start(), *map(str, self._other_values())]
         if self._attempt.settings.is_finished:
-            built += [f"the file {path} has changed" for path in self.changed_sources]
-        if not (configurations or used_variables or built):
+            effects += [f"the file {path} has changed" for path in self.changed_sources]
+        if not (config_files or used_variables or effects):
             return []
-        return [
-            *(f"{_described(name)} has changed" for name in used_variables or self._changed_variables),
-            *(f"the file {path} has changed" for path in configurations or self._changed_files),
-            *built,
-        ]
+
+        variables = used_variables or self._changed_variables
+        files = config_files or self._changed_files
+        causes = [f"{_described(name)} has changed" for name in variables]
+        causes += [f"the file {path} has changed" for path in files]
+        return causes + effects
 
     def _other_values(self) -> list[VariableDifference]:
         attempt = self._attempt
         if attempt.resharding is not None or self._has_loaded_own_checkpoint():
             return []
+
         earlier = attempt.captured.notes.set_up
         current = attempt.contents.set_up
         changes = Changes(earlier, current, before_load=None, is_new_job=True)
         if changes.has_read_step(self._variables):
             return []
-        found = tuning.changes(earlier.built, current.built)
+
+        differences = tuning.changes(earlier.built, current.built)
         are_inputs_unknown = self._first is None or self._first.variables is None
         if self._has_other_inputs() or are_inputs_unknown or self.changed_sources:
-            data = changes.other_data(self._variables, attempt.settings.job_began_s, ())
-            found += [each for each in data if changes.sort(each) != "name"]
-            found += changes.settled(self._variables, "setting")
+            data_changes = changes.other_data(self._variables, attempt.settings.job_began_s, ())
+            differences += [diff for diff in data_changes if changes.sort(diff) != "name"]
+            differences += changes.settled(self._variables, "setting")
         elif not self._draws_seed():
-            found += filter(_is_hyperparameter, changes.settled(self._variables, "setting"))
-        return found
+            differences += filter(_is_hyperparameter, changes.settled(self._variables, "setting"))
+        return differences
 
     def _has_other_inputs(self) -> bool:
         return bool(self._changed_variables or self._changed_files)
@@ -135,23 +144,25 @@ class IdentityCheck:
             return True  # rank 0 may have loaded it, and sent it here
         if not self._inputs.is_watched:
             return self._attempt.own.before_load is not None
-        newer = {path for path in self._inputs.paths if places.is_of_loop(engine, path)}
+
+        loop_outputs = {path for path in self._inputs.paths if places.is_of_loop(engine, path)}
         if self._first is not None and not any(optimizer.state for optimizer in engine.objects.optimizers):
-            newer -= self._first.files.keys()  # an input of the first start, which someone has replaced
-        return bool(newer) or self._inputs.has_unnamed_load
+            loop_outputs -= self._first.files.keys()  # an input of the first start, which someone has replaced
+        return bool(loop_outputs) or self._inputs.has_unnamed_load
 
     def _is_used(self, name: str) -> bool:
         """Return whether a changed variable has led to another value or file. A timestamp must name an input."""
         value = self._values.get(name, "")
         earlier_files = {} if self._first is None else self._first.files
         new_files = [path for path in self._now.files if path not in earlier_files and value in path]
+
         if _TIMESTAMP.search(value) and not value.isdecimal():
             return any(map(self._is_input, new_files))
         if not self._is_built:
             return True
         if not value or self._first is None:
             return False
-        if any(_is_value(each.now, value) and not _is_value(each.then, value) for each in self._variables):
+        if any(_is_value(diff.now, value) and not _is_value(diff.then, value) for diff in self._variables):
             return True
         return len(value) >= places.MIN_NAME and bool(new_files)
 
@@ -192,9 +203,9 @@ def _is_value(held: object, text: str) -> bool:
 
 def _weights_differ(first: Sequence[Sequence[float]], now: Sequence[Sequence[float]]) -> bool:
     """Return whether most sampled parameters differ. A single one may be uninitialized memory."""
-    verdicts = []
+    mismatches = []
     for before, after in zip(first, now, strict=False):
         if len({*before, *after}) > 1:  # a constant, such as a bias of zeros, shows nothing
             pairs = zip(before, after, strict=False)
-            verdicts.append(not all(math.isclose(a, b, rel_tol=WEIGHT_TOLERANCE, abs_tol=1e-6) for a, b in pairs))
-    return 2 * verdicts.count(True) > len(verdicts)
+            mismatches.append(not all(math.isclose(a, b, rel_tol=WEIGHT_TOLERANCE, abs_tol=1e-6) for a, b in pairs))
+    return 2 * mismatches.count(True) > len(mismatches)

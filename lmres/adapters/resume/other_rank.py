@@ -56,21 +56,24 @@ class OtherRank:
 
         A number has no node. So the graph gets one more, which takes the place of each part that stays."""
         graph = self._captured.graph
-        stays = len(graph)
+        placeholder = len(graph)
         graph.append(GraphNode(Kind.INERT, ""))
-        own = {stays}
-        for index, twin in twins.items():
+        preserved = {placeholder}
+
+        for index, live_index in twins.items():
             node = graph[index]
-            here = present.graph[twin]
-            live = present.objects[twin]
-            if self._is_own(node, here, live):
-                own.add(index)
-            elif node.kind is here.kind is Kind.ITERATOR and node.items and here.items:
-                if is_node(node.items[0]) and is_node(here.items[0]):
-                    _keep_offset(graph[node.items[0][0]], present.graph[here.items[0][0]])
-            elif places := set(self._own_parts(index, here, live)):
-                node.set_parts(places & here.parts().keys(), [stays])
-        return own
+            live_node = present.graph[live_index]
+            live = present.objects[live_index]
+            if self._is_own(node, live_node, live):
+                preserved.add(index)
+            elif node.kind is live_node.kind is Kind.ITERATOR and node.items and live_node.items:
+                if is_node(node.items[0]) and is_node(live_node.items[0]):
+                    donor_iterable = graph[node.items[0][0]]
+                    local_iterable = present.graph[live_node.items[0][0]]
+                    _keep_offset(donor_iterable, local_iterable)
+            elif local_keys := set(self._own_parts(index, live_node, live)):
+                node.set_parts(local_keys & live_node.parts().keys(), [placeholder])
+        return preserved
 
     def _is_own(self, node: GraphNode, here: GraphNode, live: object) -> bool:
         if node.kind is Kind.STATE and (isinstance(live, torch.Generator) or rng.is_generator(live)):
@@ -89,12 +92,12 @@ class OtherRank:
         if issubclass(type(live), torch.utils.data.IterableDataset):  # reading it up to its place sets the others
             yield from (name for name in node.names if "epoch" not in name)
         elif node.first is None:
-            mine = here.parts() if node.names else {}
-            yield from (name for name in node.names if type(mine.get(name)) is int and _OF_RANK.search(name))
+            live_parts = here.parts() if node.names else {}
+            yield from (name for name in node.names if type(live_parts.get(name)) is int and _OF_RANK.search(name))
             if type(live) is types.GeneratorType:
                 code = live.gi_code
                 arguments = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
-                yield from (name for name in arguments if type(mine.get(name)) is list)
+                yield from (name for name in arguments if type(live_parts.get(name)) is list)
 
 
 def is_made_data(node: GraphNode) -> bool:
@@ -102,17 +105,19 @@ def is_made_data(node: GraphNode) -> bool:
     if node.kind not in (Kind.TENSOR, Kind.ARRAY) or node.first is not None:
         return False
     described = Described(*node.data)
-    is_of_model = described.holds == ValueSource.KEPT or described.is_parameter or described.is_sharded
-    return bool(described.shape) and not is_of_model
+    belongs_to_model = described.holds == ValueSource.KEPT or described.is_parameter or described.is_sharded
+    return bool(described.shape) and not belongs_to_model
 
 
 def _origin(node: GraphNode) -> str:
-    return generators.origins(generators.states({"": values.with_state(node, MISSING)}))[""]
+    states = generators.states({"": values.with_state(node, MISSING)})
+    return generators.origins(states)[""]
 
 
 def _keep_offset(donors: GraphNode, mine: GraphNode) -> None:
     """Shift what is left of the donor's ``range(rank, count, ranks)`` to this rank."""
     if donors.label == mine.label == "range":
-        (start, stop, step), (my_start, _, my_step) = donors.data, mine.data
-        if step == my_step > 1:
-            donors.data = [start - start % step + my_start % step, stop, step]
+        start, stop, step = donors.data
+        local_start, _, local_step = mine.data
+        if step == local_step and step > 1:
+            donors.data = [start - start % step + local_start % step, stop, step]

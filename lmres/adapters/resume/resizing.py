@@ -22,7 +22,7 @@ from lmres.adapters.snapshots.contents import ProgramContents
 from lmres.adapters.variables import nodes
 from lmres.adapters.variables.compare import VariableDifference
 from lmres.adapters.variables.nodes import Kind
-from lmres.adapters.variables.tensors import Described, ValueSource
+from lmres.adapters.variables.tensors import SOURCE_FIELD, Described, ValueSource
 from lmres.adapters.variables.walk import Walk
 from lmres.errors import ReshardRefused
 from lmres.gemini.reading import StepSource
@@ -35,15 +35,15 @@ from lmres.system.words import counted, first_few
 def resharding(captured: Captured, source: StepSource, settings: ResumeSettings, report: Reporter) -> Resharding:
     """Check the layout, before the program has made its process group. Raises StateError and ReshardRefused."""
     rank = int(os.environ.get("RANK", "0"))
-    count = int(os.environ.get("WORLD_SIZE", "1"))
-    made = Resharding(source, captured.loaded, rank, count, on_progress=report.alive)
+    world_size = int(os.environ.get("WORLD_SIZE", "1"))
+    resharder = Resharding(source, captured.loaded, rank, world_size, on_progress=report.alive)
     if settings.exact_only:
         raise ReshardRefused(
-            f"{made.change}, so the run would not continue exactly. Set workers.resume: auto, or start it with"
-            f" {counted(made.old_count, 'rank')}"
+            f"{resharder.change}, so the run would not continue exactly. Set workers.resume: auto, or start it with"
+            f" {counted(resharder.old_count, 'rank')}"
         )
-    captured.reshard(made)
-    return made
+    captured.reshard(resharder)
+    return resharder
 
 
 def report_later(
@@ -51,30 +51,37 @@ def report_later(
 ) -> Callable[[], None]:
     """Return what prints the meaning of the change. Call it after the next step: only then is a learning rate known
     that the program computes by itself. ``objects`` must still have the captured rate."""
-    then = _rate(objects)
-    more = []
-    if progress is not None and progress.left is not None:
-        more.append("The loop had at most {} steps left, and now has at most {}".format(*progress.left))
-    if progress is not None and progress.counters:
-        more.append(f"These counters follow the new length of an epoch: {sentence(progress.counters)}")
+    old_lr = _rate(objects)
+    details = []
+    batch_sizes = None
+    if progress is not None:
+        batch_sizes = progress.batch
+        if progress.left is not None:
+            old_steps, new_steps = progress.left
+            details.append(f"The loop had at most {old_steps} steps left, and now has at most {new_steps}")
+        if progress.counters:
+            details.append(f"These counters were converted to the new epoch length: {sentence(progress.counters)}")
     if settings:
-        more.append(f"These settings of the program take effect: {sentence(settings)}")
-    meaning = resharded.meaning(progress.batch if progress is not None else None)
+        details.append(f"These settings of the program take effect: {sentence(settings)}")
+    summary = resharded.meaning(batch_sizes)
 
     def report() -> None:
-        now = _rate(objects)
-        if then and now:
-            rate = [f"The learning rate was {then}, and is {now}"]
-        else:
-            rate = []
-        say(f"lmres: {'. '.join([meaning, *rate, *more])}")
+        sentences = [summary]
+        new_lr = _rate(objects)
+        if old_lr and new_lr:
+            sentences.append(f"The learning rate was {old_lr}, and is {new_lr}")
+        say(f"lmres: {'. '.join(sentences + details)}")
 
     return report
 
 
 def _rate(objects: ProgramObjects) -> str:
-    rates = (group.get("lr") for optimizer in objects.optimizers for group in optimizer.param_groups)
-    return next((f"{float(rate):.4g}" for rate in rates if isinstance(rate, (int, float, torch.Tensor))), "")
+    for optimizer in objects.optimizers:
+        for group in optimizer.param_groups:
+            lr = group.get("lr")
+            if isinstance(lr, (int, float, torch.Tensor)):
+                return f"{float(lr):.4g}"
+    return ""
 
 
 class OldRank(OtherRank):
@@ -93,29 +100,44 @@ class OldRank(OtherRank):
             self.progress.convert(twins, present, self._contents.baseline.graph)
         except Exception as error:  # a sampler of the program, for example. The snapshot is worth more than its place
             pass_on(error)
-            self._differences.append(f"the counts of steps could not be converted ({describe(error):.300})")
-        captured = self._captured
-        resharded = self._resharded
-        lost = set()
-        trained = [each for each in present.objects if issubclass(type(each), torch.Tensor) and each.requires_grad]
-        parameters = [each for each in trained if hasattr(type(each), "device_mesh")]
-        has_moved = bool(parameters) and not resharded.has_donors_boxes(parameters)
-        items = captured.items
-        whole = {tuple(each.shape) for each in trained if each.is_leaf}
-        for index, twin in twins.items():
-            node = captured.graph[index]
-            if node.kind in (Kind.TENSOR, Kind.ARRAY) and node.data[0] == ValueSource.STORED:
-                described = Described(*node.data)
-                item = items.get(described.where[0], "")
-                is_shard = has_moved and node.first is not None and item and resharded.is_like_parameter(item)
-                if is_shard and (shape := tuple(described.shape)) == present.objects[twin].shape and shape in whole:
-                    is_shard = False  # it has the shape of a whole parameter, then and now
-                if is_shard or (described.is_sharded and item and not resharded.fits(item, present.objects[twin])):
-                    lost.add(index)
-        if lost:
-            ids = {id(captured.graph[index]) for index in lost}
-            names = {path.partition("[")[0] for path, node in nodes.below(captured.graph, [0]) if id(node) in ids}
+            self._differences.append(
+                f"the step counters could not be converted to the new number of ranks ({describe(error):.300})"
+            )
+
+        unrestorable = self._unrestorable_shards(twins, present)
+        if unrestorable:
+            graph = self._captured.graph
+            node_ids = {id(graph[index]) for index in unrestorable}
+            names = {path.partition("[")[0] for path, node in nodes.below(graph, [0]) if id(node) in node_ids}
             self._differences.append(
                 f"the tensors in {first_few(sorted(names), 20)} cannot be resharded and are not restored: use DTensors"
             )
-        return lost | super().own_nodes(twins, present)
+        return unrestorable | super().own_nodes(twins, present)
+
+    def _unrestorable_shards(self, matches: Mapping[int, int], walk: Walk) -> set[int]:
+        """Return the captured nodes that hold shards which do not fit the new number of ranks."""
+        resharded = self._resharded
+        trained = [obj for obj in walk.objects if issubclass(type(obj), torch.Tensor) and obj.requires_grad]
+        dtensors = [tensor for tensor in trained if hasattr(type(tensor), "device_mesh")]
+        has_new_layout = bool(dtensors) and not resharded.has_donors_boxes(dtensors)
+        items = self._captured.items
+        full_shapes = {tuple(tensor.shape) for tensor in trained if tensor.is_leaf}
+
+        unrestorable = set()
+        for index, live_index in matches.items():
+            node = self._captured.graph[index]
+            if node.kind not in (Kind.TENSOR, Kind.ARRAY) or node.data[SOURCE_FIELD] != ValueSource.STORED:
+                continue
+            described = Described(*node.data)
+            item = items.get(described.where[0], "")
+            if not item:
+                continue
+
+            live = walk.objects[live_index]
+            shape = tuple(described.shape)
+            is_shard = has_new_layout and node.first is not None and resharded.is_like_parameter(item)
+            if is_shard and shape == live.shape and shape in full_shapes:
+                is_shard = False  # it has the shape of a whole parameter, then and now
+            if is_shard or (described.is_sharded and not resharded.fits(item, live)):
+                unrestorable.add(index)
+        return unrestorable

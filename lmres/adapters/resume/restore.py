@@ -22,7 +22,7 @@ from lmres.adapters.spi.registry import managed
 from lmres.adapters.variables import compare, nodes
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.nodes import BESIDE, Graph, Kind
-from lmres.adapters.variables.tensors import Described, ValueSource
+from lmres.adapters.variables.tensors import SHAPE_FIELD, SOURCE_FIELD, Described, ValueSource
 from lmres.errors import ReshardRefused, StateMismatch
 
 _PARALLEL_LISTS = {"optimizers": ("settings", "changing", "others")}
@@ -32,18 +32,25 @@ Found = dict[str, list[Any]]
 
 def check_model(captured: Captured, fresh: Graph) -> None:
     """Raise StateMismatch if the set-up has made a parameter in another shape than the earlier one did."""
-    twins = compare.pairs(captured.first, fresh)
+    matches = compare.pairs(captured.first, fresh)
     for path, node in nodes.below(captured.graph, [0]):
-        if node.kind is not Kind.TENSOR or node.first not in twins or node.data[0] != ValueSource.KEPT:
+        if node.kind is not Kind.TENSOR or node.first not in matches or node.data[SOURCE_FIELD] != ValueSource.KEPT:
             continue
-        then = Described(*node.data)
-        first = captured.first[node.first].data
-        now = fresh[twins[node.first]].data
-        had_shape_from_set_up = then.is_parameter and then.shape and first and first[2] == then.shape
-        if had_shape_from_set_up and now and now[2] not in (then.shape, [0]):  # ZeRO-3 shows a parameter as empty
+        tensor = Described(*node.data)
+        if not tensor.is_parameter or not tensor.shape:
+            continue
+
+        old_data = captured.first[node.first].data
+        new_data = fresh[matches[node.first]].data
+        had_shape_after_setup = old_data and old_data[SHAPE_FIELD] == tensor.shape
+        if not had_shape_after_setup or not new_data:
+            continue
+
+        new_shape = new_data[SHAPE_FIELD]
+        if new_shape not in (tensor.shape, [0]):  # ZeRO-3 shows a parameter as empty
             name = path.partition(".")[2] or path
             raise StateMismatch(
-                f"parameter '{name}' was captured with the shape {then.shape}, but here it has {now[2]}"
+                f"parameter '{name}' was captured with the shape {tensor.shape}, but here it has {new_shape}"
             )
 
 
@@ -60,18 +67,28 @@ def counterparts(
     no variable has shown among all objects of the process. ``is_taken``: whether one stands for another captured
     one. ``may_unwrap``: a model may stand for its missing wrapper too, as when one rank needs no DDP."""
     meta = captured.loaded.meta
-    found = {kind: [written.get(f"{BESIDE}{kind} {at}", MISSING) for at in range(len(meta[kind]))] for kind in KINDS}
+    targets: Found = {}
+    for kind in KINDS:
+        targets[kind] = [written.get(f"{BESIDE}{kind} {index}", MISSING) for index in range(len(meta[kind]))]
+
     for kind in KINDS[1:]:  # one of another class is named by the restore
-        known = set(map(id, found[kind]))
-        others = [each for each in getattr(objects, kind) if id(each) not in known and not is_taken(each)]
-        if len(others) == sum(each is MISSING for each in found[kind]):
-            found[kind] = [others.pop(0) if each is MISSING else each for each in found[kind]]
-    for at, root in enumerate(found["roots"]):
-        if root is MISSING and searches:
-            alike = _search(meta["roots"][at], found["roots"], objects)
-            usable = [each for each in alike if not is_taken(each)] or (alike if may_unwrap else [])
-            found["roots"][at] = usable[0] if usable else MISSING
-    return found
+        matched_ids = set(map(id, targets[kind]))
+        unmatched = [obj for obj in getattr(objects, kind) if id(obj) not in matched_ids and not is_taken(obj)]
+        missing_indices = [index for index, target in enumerate(targets[kind]) if target is MISSING]
+        if len(unmatched) == len(missing_indices):
+            for index, obj in zip(missing_indices, unmatched, strict=True):
+                targets[kind][index] = obj
+
+    models = targets["roots"]
+    for index, model in enumerate(models):
+        if model is MISSING and searches:
+            candidates = _search(meta["roots"][index], models, objects)
+            available = [module for module in candidates if not is_taken(module)]
+            if available:
+                models[index] = available[0]
+            elif may_unwrap and candidates:
+                models[index] = candidates[0]
+    return targets
 
 
 def _search(
@@ -79,20 +96,30 @@ def _search(
 ) -> list[torch.nn.Module]:
     """Return the modules with these parameters. First come those that were called, that an optimizer trains, and the
     outermost ones."""
-    wanted = {restore.unwrapped(name) for name, _ in captured["parameters"]}
+    expected_names = {restore.unwrapped(name) for name, _ in captured["parameters"]}
     groups = (group for optimizer in objects.optimizers for group in optimizer.param_groups)
-    trained = {id(each) for group in groups for each in group["params"]}
-    used = {id(module) for root in taken if root is not MISSING for _, module in walk(root)}
-    found = []
-    for module in (each for each in gc.get_objects() if issubclass(type(each), torch.nn.Module)):
-        if "_modules" in vars(module) and id(module) not in used:
-            parts = list(walk(module))
-        else:
-            parts = []
-        named = {prefix + name: p for prefix, part in parts for name, p in part._parameters.items() if p is not None}
-        if named and set(map(restore.unwrapped, named)) == wanted:
-            found.append((module in objects.roots, not trained.isdisjoint(map(id, named.values())), len(parts), module))
-    return [each[3] for each in sorted(found, key=lambda each: each[:3], reverse=True)]
+    trained_ids = {id(parameter) for group in groups for parameter in group["params"]}
+    matched_ids = {id(module) for root in taken if root is not MISSING for _, module in walk(root)}
+
+    candidates = []
+    for module in (obj for obj in gc.get_objects() if issubclass(type(obj), torch.nn.Module)):
+        if "_modules" not in vars(module) or id(module) in matched_ids:
+            continue
+        submodules = list(walk(module))
+        parameters = {}
+        for prefix, submodule in submodules:
+            for name, parameter in submodule._parameters.items():
+                if parameter is not None:
+                    parameters[prefix + name] = parameter
+
+        if parameters and set(map(restore.unwrapped, parameters)) == expected_names:
+            was_called = module in objects.roots
+            is_trained = not trained_ids.isdisjoint(map(id, parameters.values()))
+            priority = (was_called, is_trained, len(submodules))
+            candidates.append((priority, module))
+
+    candidates.sort(key=lambda candidate: candidate[0], reverse=True)
+    return [module for _, module in candidates]
 
 
 def put(
@@ -110,28 +137,36 @@ def put(
     ``tensors``: further ones to fill, by name. ``left_out``, ``before_copy``: see ``restore.apply``. Raises
     StateMismatch."""
     loaded = captured.loaded
-    wanted = [pair for pair in loaded.meta["extra_tensors"] if pair[0] in tensors]
-    meta = {**loaded.meta, "generators": [], "extra_tensors": wanted}
+    extra_tensors = [pair for pair in loaded.meta["extra_tensors"] if pair[0] in tensors]
+    meta = {**loaded.meta, "generators": [], "extra_tensors": extra_tensors}
+
     for kind in KINDS:
-        used = captured.notes.used[kind]
+        last_used = captured.notes.used[kind]
         # Objects that were not in use may have been garbage that Python had not collected.
-        lacking = [at for at, each in enumerate(found[kind]) if each is MISSING and used[at] >= captured.step - 1]
-        kept = [at for at, each in enumerate(found[kind]) if each is not MISSING]
-        if lacking and captured.has_graph and any(each is not MISSING for each in found["optimizers"]):
-            lacking = [at for at in lacking if _is_held(captured.graph, f"{BESIDE}{kind} {at}")]
-        if lacking:
-            what = kind.replace("roots", "models")
-            problem = f"the number of {what} was {len(kept) + len(lacking)}, but is {len(kept)} here"
+        missing = [
+            index
+            for index, target in enumerate(found[kind])
+            if target is MISSING and last_used[index] >= captured.step - 1
+        ]
+        matched = [index for index, target in enumerate(found[kind]) if target is not MISSING]
+        if missing and captured.has_graph and any(target is not MISSING for target in found["optimizers"]):
+            missing = [index for index in missing if _is_held(captured.graph, f"{BESIDE}{kind} {index}")]
+
+        if missing:
+            label = kind.replace("roots", "models")
+            problem = f"the number of {label} was {len(matched) + len(missing)}, but is {len(matched)} here"
             if resharding is not None and kind == "optimizers":  # such as one that is sharded only now
-                raise ReshardRefused(f"{resharding.change}, and the optimizers are others than before")
-            if kind == "roots" and not kept:
+                raise ReshardRefused(f"{resharding.change}, and the program's optimizers do not match the saved ones")
+            if kind == "roots" and not matched:
                 raise StateMismatch(problem)
             left_out.append(problem)
+
         for key in (kind, *_PARALLEL_LISTS.get(kind, ())):
-            meta[key] = [meta[key][at] for at in kept]
-        getattr(objects, kind).reset([found[kind][at] for at in kept], [used[at] for at in kept])
-    held: dict[str, Any] = {kind: tuple(getattr(objects, kind)) for kind in KINDS}
-    state = TrainingState(**held, extra_tensors=tensors, states=dict(contents.added))
+            meta[key] = [meta[key][index] for index in matched]
+        getattr(objects, kind).reset([found[kind][index] for index in matched], [last_used[index] for index in matched])
+
+    objects_by_kind: dict[str, Any] = {kind: tuple(getattr(objects, kind)) for kind in KINDS}
+    state = TrainingState(**objects_by_kind, extra_tensors=tensors, states=dict(contents.added))
     try:
         with contents.shown():
             restore.apply(state, replace(loaded, meta=meta), left_out, resharding, before_copy)
@@ -150,5 +185,7 @@ def _is_held(graph: Graph, name: str) -> bool:
 def put_internals(captured: Captured, found: Found) -> None:
     """Restore what the frameworks keep beside tensors. All ranks call it, after ``put``."""
     for root, states in zip(found["roots"], captured.notes.internals, strict=False):
-        for (framework, part), state in zip(managed(root) if root is not MISSING else (), states, strict=False):
+        if root is MISSING:
+            continue
+        for (framework, part), state in zip(managed(root), states, strict=False):
             framework.restore_internals(part, state)

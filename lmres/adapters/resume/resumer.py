@@ -89,8 +89,11 @@ class _Seeking:
     @property
     def writer(self) -> ProgramWriter | None:
         """Writes the variables at the place to which the seeker leads now. Only a graph can be written there."""
-        writer = self.builder.writer if self.builder is not None else self.arrival.writer
-        return writer if isinstance(writer, ProgramWriter) else None
+        if self.builder is not None:
+            return self.builder.writer
+        if isinstance(self.arrival.writer, ProgramWriter):
+            return self.arrival.writer
+        return None
 
     @property
     def steps(self) -> int:
@@ -139,6 +142,7 @@ class Resumer:
         """False if the program begins its loop at the step by itself, so that its iterators stay where they are."""
         self._writes_objects_early = not settings.failures or settings.hides_own_checkpoints
         """Outer loops get their captured objects too, unless that may have caused the last failure."""
+
         report.loaded(restored.bytes)
         captured = _read(restored)
         if restored.other:
@@ -146,9 +150,14 @@ class Resumer:
         else:
             resharding = None
         is_borrowed = restored.source == "replica" and restored.origin < 0  # in quorum mode; no vault has given it
-        unread = UnreadTensors(lambda: self._seeker.watch_all_calls(), self._failing)  # noqa: PLW0108 (made below)
-        self._sandbox = sandbox = Sandbox(engine, functools.partial(places.is_of_loop, engine), unread.at_c_call)
+        deferred_reads = UnreadTensors(lambda: self._seeker.watch_all_calls(), self._failing)  # noqa: PLW0108 (made below)
+        sandbox = Sandbox(engine, functools.partial(places.is_of_loop, engine), deferred_reads.at_c_call)
+        self._sandbox = sandbox
         clearing.spare(engine, lambda: sandbox.is_in_set_up)
+
+        resize_rules = None
+        if resharding and captured.has_graph:
+            resize_rules = OldRank(captured, contents, resharding, proof)
         attempt = ResumeAttempt(
             engine=engine,
             contents=contents,
@@ -158,66 +167,79 @@ class Resumer:
             settings=settings,
             report=report,
             sandbox=sandbox,
-            unread=unread,
+            unread=deferred_reads,
             restored=restored,
             captured=captured,
             writer_class=ProgramWriter if captured.has_graph else OldWriter,
             resharding=resharding,
-            old_rank=OldRank(captured, contents, resharding, proof) if resharding and captured.has_graph else None,
+            old_rank=resize_rules,
             is_shared=is_borrowed or bool(resharding and resharding.shares_donor),
         )
         self._state: _SetUp | _Seeking | None = _SetUp(attempt)
         """None once the program trains."""
-        with attempt.part("the notes of the state"):
+
+        with attempt.part("the snapshot's metadata"):
             _recall(attempt)
         self._hide_checkpoints()
         if not attempt.is_shared:
             stateful_files.set_aside_before_setup(
                 captured.notes.set_up.files, functools.partial(places.is_of_loop, engine)
             )
+
         # A snapshot from the end of the loop always needs its route, since no forward may follow.
-        is_sought = (self._moves and not settings.direct and captured.route.running) or captured.route.exit
-        route = captured.route if is_sought else Route((), ())
-        is_loose = settings.failures > 0
-        if not (route.running and self._moves and captured.has_graph):  # else the ranks meet at the end of the set-up
+        can_seek = self._moves and not settings.direct and captured.route.running
+        if can_seek or captured.route.exit:
+            call_path = captured.route
+        else:
+            call_path = Route((), ())
+        match_any_caller = settings.failures > 0
+        if not (
+            call_path.running and self._moves and captured.has_graph
+        ):  # else the ranks meet at the end of the set-up
             self._await_shared_part()
-        self._seeker: Seeker = Seeker(route, self, sandbox, unread, is_loose=is_loose, after_refusal=self._mend)
+        self._seeker: Seeker = Seeker(
+            call_path, self, sandbox, deferred_reads, is_loose=match_any_caller, after_refusal=self._mend
+        )
+
         own.register_save_hook(sandbox.before_save)
         contents.passes.report_errors(functools.partial(hashes.lessons.keep, other_data=True))
         needs_loaded_values = settings.is_new_job and settings.check_identity
         if not settings.failures and not needs_loaded_values:  # a late read may have been the failure
-            own.register_save_hook(lambda _: unread.read_all())
-            unread.install()
-        with attempt.part("the program's loop"):
+            own.register_save_hook(lambda _: deferred_reads.read_all())
+            deferred_reads.install()
+        with attempt.part("the position in the training loop"):
             attempt.writer_class.prepare(self._attempt, self._seeker, moves=self._moves)
 
     def _await_shared_part(self) -> None:
         """Wait until the snapshot is whole. The set-up has needed only its notes. Raises VaultError."""
         attempt = self._attempt
 
-        def waits() -> None:
+        def on_wait() -> None:
             self._report.alive()
             ranks.note_fetching()
 
         if attempt.restored.rest is not None:
-            whole = attempt.restored.rest(waits)
-            if whole is None or whole.own != attempt.restored.own:
-                raise VaultError(f"the state of step {self._step} is not the one with which the set-up has begun")
-            attempt.captured.loaded = _read(whole).loaded
-            self._state = _SetUp(replace(attempt, restored=whole))
+            complete = attempt.restored.rest(on_wait)
+            if complete is None or complete.own != attempt.restored.own:
+                raise VaultError(
+                    f"the snapshot of step {self._step} was replaced or lost while the program's setup ran"
+                )
+            attempt.captured.loaded = _read(complete).loaded
+            self._state = _SetUp(replace(attempt, restored=complete))
 
     def _hide_checkpoints(self) -> None:
         """Hide the program's checkpoints from a set-up that has failed. That holds until the resume has worked, or
         until the set-up has failed without them too."""
-        lessons = self._attempt.hashes.lessons
-        hides = lessons.before.get("hides")
+        hints = self._attempt.hashes.lessons
+        should_hide = hints.before.get("hides")
         if self._settings.has_set_up_failed:
-            hides = hides is None
-            lessons.keep(hides=hides)
-        if (hides or self._settings.hides_own_checkpoints) and self._moves:
+            should_hide = should_hide is None
+            hints.keep(hides=should_hide)
+
+        if (should_hide or self._settings.hides_own_checkpoints) and self._moves:
             clearing.hide(functools.partial(places.is_of_loop, self._engine), lambda: self._sandbox.is_in_set_up)
-            if hides and os.environ.get("RANK", "0") == "0":
-                say("lmres: the set-up has failed, so it now runs without the checkpoints that the loop has written")
+            if should_hide and os.environ.get("RANK", "0") == "0":
+                say("lmres: the program's setup failed; retrying it without the checkpoints that the program saved")
 
     @property
     def _attempt(self) -> ResumeAttempt:
@@ -241,7 +263,8 @@ class Resumer:
         state = self._state
         if not isinstance(state, _Seeking) or state.arrival.own_step != self._step:
             return False
-        return self._moves and not (state.attempt.keeps_step or self._settings.exact_only or self._settings.is_finished)
+        needs_snapshot = state.attempt.keeps_step or self._settings.exact_only or self._settings.is_finished
+        return self._moves and not needs_snapshot
 
     # -- failing -------------------------------------------------------------------------------------------------------
 
@@ -254,8 +277,11 @@ class Resumer:
                 self._report.alive()
                 yield
         except TooShort as error:  # without its loop a new job would train the epochs once more
-            kind = StateMismatch if self._settings.is_new_job and not self._has_own_fallback else ResumeError
-            self._fail(kind(f"the program cannot continue at step {self._step}: {error}"))
+            message = f"the program cannot continue at step {self._step}: {error}"
+            if self._settings.is_new_job and not self._has_own_fallback:
+                self._fail(StateMismatch(message))
+            else:
+                self._fail(ResumeError(message))
         except (ResumeError, StateError) as error:
             self._fail(error)
         except Exception as error:
@@ -269,19 +295,18 @@ class Resumer:
 
     def _not_arrived(self, what: str) -> str:
         running = self._attempt.captured.route.running
-        where = f" in the loop {running[-1]}" if running else ""
-        return f"the program {what} before it was back at step {self._step}{where}"
+        message = f"the program {what} before it could resume at step {self._step}"
+        if running:
+            message += f" in the loop {running[-1]}"
+        return message
 
     def _ended_early(self, what: str) -> ResumeError:
         """Return the error for a program that has left its loop, or has ended. If the new settings of a new job may be
         the cause, the snapshot does not fit the program, and no further attempt would help."""
         has_new_settings = isinstance(self._state, _Seeking) and self._state.arrival.writer.has_new_settings
-        kind = (
-            StateMismatch
-            if self._settings.is_new_job and has_new_settings and not self._has_own_fallback
-            else ResumeError
-        )
-        return kind(self._not_arrived(what))
+        if self._settings.is_new_job and has_new_settings and not self._has_own_fallback:
+            return StateMismatch(self._not_arrived(what))
+        return ResumeError(self._not_arrived(what))
 
     def stop(self, *, keeps_files: bool = False) -> None:
         """Stop seeking. Unread tensors stay guarded, since the program may still save them. Without ``keeps_files``
@@ -321,31 +346,32 @@ class Resumer:
     def at_head(self, frame: FrameType, loop: SourceLoop, *, is_last: bool) -> None:
         with self._failing():
             state = self._seeking
-            attempt = self._attempt
-            writer = self._seeking.writer
+            writer = state.writer
+
             # A program that has saved at the end of its loop begins with the round after it.
-            is_after_exit = attempt.captured.route.exit and state.arrival.own_step == self._step
-            is_first_round = not state.steps and not is_after_exit
-            if writer is not None and is_first_round and self._leave_if_ahead(writer.rounds_ahead(frame, loop)):
-                return
+            is_after_exit = state.attempt.captured.route.exit and state.arrival.own_step == self._step
+            is_first_iteration = not state.steps and not is_after_exit
+            if writer is not None and is_first_iteration:
+                iterations_ahead = writer.rounds_ahead(frame, loop)
+                if self._leave_if_ahead(iterations_ahead):
+                    return
             if self._seeker.is_running:
                 return
+
             state.arrival.keep_own_flags(frame)
             if is_last and state.builder is not None and state.builder.at_last_head(frame):
                 return
-            with attempt.part("the program's loop"):
+
+            with state.attempt.part("the position in the training loop"):
                 if writer is not None:
                     problem = writer.take_items(frame, loop, is_last=is_last)
-                else:
-                    problem = ""
-                if problem and writer is state.arrival.writer:
-                    is_fault = attempt.captured.notes.taken is not None and attempt.old_rank is None
-                    findings = attempt.proof.findings
-                    (findings.faults if is_fault else findings.differences).append(problem)
+                    if problem and writer is state.arrival.writer:
+                        _record_position_problem(state.attempt, problem)
             if is_last:
                 self._arrive(frame, None)
                 return
-            with attempt.part(VARIABLES):
+
+            with state.attempt.part(VARIABLES):
                 state.has_stale_models = True
                 if writer is not None:
                     writer.write_early(frame, is_deep=self._writes_objects_early)
@@ -354,16 +380,18 @@ class Resumer:
     def is_lost(self, site: Site) -> None:
         if self._builder is not None and self._builder.may_leave(site):
             return
+
         with self._failing():
             state = self._seeking
-            had_no_round = state.writer is not None and not state.writer.written and not state.steps
-            if had_no_round and self._leave_if_ahead(1):
+            was_loop_empty = state.writer is not None and not state.writer.written and not state.steps
+            if was_loop_empty and self._leave_if_ahead(1):
                 if self._engine.ending is not None:
                     self._engine.ending.notify_empty_loop()
             elif state.attempt.captured.route.exit and not self._moves:  # its loop had no round left
-                self._arrive(stack(sys._getframe())[-1], None)
+                program_frame = stack(sys._getframe())[-1]
+                self._arrive(program_frame, None)
             else:
-                raise self._ended_early(f"has left its loop {site}")
+                raise self._ended_early(f"left its loop {site}")
 
     # -- called by the engine; see ``ResumeListener`` ------------------------------------------------------------------
 
@@ -378,6 +406,7 @@ class Resumer:
         state = self._state
         if not isinstance(state, _Seeking):
             return
+
         if state.builder is not None and self._seeker.is_running:
             with self._failing():
                 state.builder.rounds.before_module(module, sys._getframe())
@@ -385,7 +414,10 @@ class Resumer:
                     with contextlib.suppress(StateMismatch), rng.kept_rng():
                         state.arrival.put_models({}, [], searches=True)
                     state.attempt.unread.end()
-        elif state.has_stale_models and (writer := state.writer) is not None and writer is state.arrival.writer:
+        elif state.has_stale_models:
+            writer = state.writer
+            if writer is None or writer is not state.arrival.writer:
+                return
             state.has_stale_models = False
             with self._failing(), contextlib.suppress(StateMismatch), rng.kept_rng():  # it may be built later
                 state.arrival.put_models(writer.written, [], searches=False)
@@ -395,8 +427,9 @@ class Resumer:
         if self._builder is not None and self._seeker.is_running and is_in_loop:
             with self._failing():
                 self._builder.at_forward(frame, arguments)
-        may_be_of_set_up = not is_in_loop and attempt.captured.notes.is_in_loop
-        if may_be_of_set_up and not attempt.writer_class.trains_without_loop(self._engine, frame):
+
+        may_belong_to_setup = not is_in_loop and attempt.captured.notes.is_in_loop
+        if may_belong_to_setup and not attempt.writer_class.trains_without_loop(self._engine, frame):
             return
         if not self._seeker.has_route:
             with self._failing():
@@ -410,7 +443,7 @@ class Resumer:
             if self._builder is not None and self._seeker.is_running:
                 self._builder.stepped()
             elif not (isinstance(self._state, _Seeking) and self._state.arrival.writer.may_step()):
-                raise ResumeError(self._not_arrived("has made a step"))
+                raise ResumeError(self._not_arrived("ran an optimizer step"))
 
     def ended(self) -> None:
         self.stop()
@@ -418,7 +451,7 @@ class Resumer:
         if isinstance(self._state, _SetUp) and has_stopped_itself and self._attempt.own.before_load is not None:
             return  # with its own checkpoint, a program that had stopped itself has decided not to begin its loop
         if self._engine.objects.optimizers.count or self._engine.phase != "setup":  # else it has only printed its usage
-            self._on_failure(self._ended_early("has ended"))
+            self._on_failure(self._ended_early("ended"))
 
     # -- transitions ---------------------------------------------------------------------------------------------------
 
@@ -429,46 +462,63 @@ class Resumer:
             self._await_shared_part()
         except VaultError as error:  # no fault of the resume
             self._fail(error)
+
         engine = self._engine
         attempt = self._attempt
-        then = attempt.captured.notes.set_up
+        captured_setup = attempt.captured.notes.set_up
         contents = attempt.contents
         engine.end_set_up()
         self._report.seeks()
         # Before the walk, which takes samples of the other tensors.
         attempt.unread.keep_only(_restored_tensors(attempt))
-        fresh = contents.begin(frame)
-        schedules = Tuning(engine.objects, fresh.objects)
-        step_of_rank_0 = ranks.ask() if attempt.asks_rank_0 else 0
-        if step_of_rank_0:
+        setup_walk = contents.begin(frame)
+        schedules = Tuning(engine.objects, setup_walk.objects)
+
+        rank0_step = 0
+        if attempt.asks_rank_0:
+            rank0_step = ranks.ask()
+        if rank0_step:
             attempt.own.assume_load()  # this rank may have got its values from there
+
         writer = None
         with attempt.part(VARIABLES, is_needed=True):
-            changes = Changes(then, contents.set_up, attempt.own.before_load, self._settings.is_new_job)
-            writer = attempt.writer_class.after_set_up(attempt, frame, fresh, changes)
+            changes = Changes(captured_setup, contents.set_up, attempt.own.before_load, self._settings.is_new_job)
+            writer = attempt.writer_class.after_set_up(attempt, frame, setup_walk, changes)
             self._compare_jobs(writer)
-        step = step_of_rank_0 or self._step_of_own_checkpoint(writer, fresh)
-        arrival = Arrival(attempt, writer, schedules, step if step > 1 else 0)  # 1 stands for any load
-        self._state = state = _Seeking(attempt, arrival)
+
+        step = rank0_step or self._step_of_own_checkpoint(writer, setup_walk)
+        user_checkpoint_step = step if step > 1 else 0  # 1 stands for any load
+        restore_point = Arrival(attempt, writer, schedules, user_checkpoint_step)
+        state = _Seeking(attempt, restore_point)
+        self._state = state
         if writer is not None:
             with self._sandbox.at_ends():
-                places.complete(engine, writer.renames, then.files, contents.set_up.files)
-        uses_own = step > self._step
-        has_left_loop = attempt.captured.route.exit
-        if step == self._step and has_left_loop and writer is not None and self._moves and not attempt.keeps_step:
-            # The program must begin as under plain torchrun if the snapshot would end its loop.
-            is_needed = ranks.decides() and attempt.stop.needs_own_checkpoint(writer.at_set_up)
-            (uses_own,) = ranks.of_any_rank([is_needed], "stop")
+                places.complete(engine, writer.renames, captured_setup.files, contents.set_up.files)
+
+        use_user_checkpoint = self._prefers_user_checkpoint(step, writer)
         if attempt.captured.has_graph and writer is not None:
             files = [node.data[0] for node in attempt.captured.graph if node.kind is Kind.FILE]
-            self._sandbox.note_files(fresh.objects, files)
-        if uses_own:
+            self._sandbox.note_files(setup_walk.objects, files)
+
+        if use_user_checkpoint:
             self._use_own_checkpoint(step)
         elif self._settings.failures >= LAST_ATTEMPT and self._has_own_fallback:
             self._use_own_checkpoint(step, "the position in the training loop cannot be restored")
         elif self._seeker.has_route and state.writer is not None and self._moves and not attempt.proof.is_alone:
-            builder = building.Builder(attempt, self._seeker, state.writer, self._failing, arrival.own_step)
-            state.builder = builder if builder.agree(fresh) else None
+            controller = building.Builder(attempt, self._seeker, state.writer, self._failing, restore_point.own_step)
+            if controller.agree(setup_walk):
+                state.builder = controller
+
+    def _prefers_user_checkpoint(self, step: int, writer: VariableWriter | None) -> bool:
+        """Return whether to continue from the user checkpoint of ``step`` instead of the snapshot."""
+        attempt = self._attempt
+        is_at_loop_exit = step == self._step and attempt.captured.route.exit
+        if is_at_loop_exit and writer is not None and self._moves and not attempt.keeps_step:
+            # The program must begin as under plain torchrun if the snapshot would end its loop.
+            is_needed = ranks.decides() and attempt.stop.needs_own_checkpoint(writer.at_set_up)
+            (any_rank_needs_it,) = ranks.of_any_rank([is_needed], "stop")
+            return any_rank_needs_it
+        return step > self._step
 
     def _compare_jobs(self, writer: VariableWriter) -> None:
         """Refuse a new job that is another training than the snapshot's.
@@ -478,26 +528,28 @@ class Resumer:
         """
         if not self._settings.is_new_job:
             return
+
         changed: list[object] = []
         if not self._attempt.asks_rank_0:
             identity = IdentityCheck(self._attempt, writer.at_set_up)
             if self._settings.check_identity and (differences := identity.differences()):
+                run_id = shlex.quote(os.environ.get("LMRES_RUN_ID", "RUN"))
                 raise StateMismatch(
-                    f"this job is another training than the one that saved step {self._step}: {sentence(differences)}. "
-                    "Give lmres run a new --id to start it from the beginning, or "
-                    f"--id={shlex.quote(os.environ.get('LMRES_RUN_ID', 'RUN'))} to continue the earlier one"
+                    f"this job differs from the training run that saved step {self._step}: {sentence(differences)}. "
+                    f"Give lmres run a new --id to start from the beginning, or --id={run_id} to continue that run"
                 )
             if identity.changed_sources:
                 files = sentence(identity.changed_sources)
                 say(f"lmres: this job continues from step {self._step} with edited code: {files}")
             changed += identity.other_start()
+
         if self._attempt.resharding is not None:  # which says what changes
             return
         changed += writer.compare_jobs(self._settings.job_began_s)
         if changed and self._settings.is_finished and self._engine.ending is not None:
             error = StateMismatch(
-                f"the run has finished at step {self._step}, and this job would make no step with its other data or"
-                f" settings: {sentence(changed)}"
+                f"the run already finished at step {self._step}, so this job would not train although its data or"
+                f" settings differ: {sentence(changed)}"
             )
             self._engine.ending.set_empty_loop_callback(functools.partial(self._fail, error))
 
@@ -505,22 +557,30 @@ class Resumer:
         """Return the step of the checkpoint that the program has loaded, and tell the other ranks. It is at least 1 if
         it has loaded one, and not after the snapshot if the later steps were given up."""
         attempt = self._attempt
-        step = 0
         if attempt.asks_rank_0 or attempt.proof.is_alone:
             return 0
+
+        step = 0
         if attempt.own.before_load is not None:
-            found = writer.at_set_up if writer is not None else ()
-            step_of = functools.partial(
-                own_checkpoint.step_of, attempt.captured, self._engine.objects, fresh.objects, attempt.hashes, found
+            differences = writer.at_set_up if writer is not None else ()
+            infer_step = functools.partial(
+                own_checkpoint.step_of,
+                attempt.captured,
+                self._engine.objects,
+                fresh.objects,
+                attempt.hashes,
+                differences,
             )
-            step = step_of()
+            step = infer_step()
             if attempt.unread and max(step, attempt.hashes.last_saved_step()) > self._step:  # its weights tell best
                 attempt.unread.read_all()
-                step = step_of()
+                step = infer_step()
             step = max(1, step)
         if attempt.keeps_step or not self._moves:
             step = min(step, self._step)
-        ranks.tell(step, writer.renames.values() if writer is not None else ())
+
+        output_names = writer.renames.values() if writer is not None else ()
+        ranks.tell(step, output_names)
         return step
 
     def _leave_if_ahead(self, rounds: int) -> bool:
@@ -539,19 +599,16 @@ class Resumer:
         """Restore the snapshot. ``arguments``: those of the forward that begins; None at the head of the loop."""
         state = self._seeking
         attempt = self._attempt
-        began_s = time.perf_counter()
+        start_s = time.perf_counter()
         self.stop(keeps_files=True)
         stepped = state.arrival.restore(frame, arguments, moves=self._moves, has_rounds=state.builder is not None)
-        took_ms = (time.perf_counter() - began_s) * 1000
-        self._report.restored(self._step, attempt.restored.source, attempt.restored.bytes, took_ms)
+        duration_ms = (time.perf_counter() - start_s) * 1000
+        self._report.restored(self._step, attempt.restored.source, attempt.restored.bytes, duration_ms)
+
         writer = state.arrival.writer
         sample = attempt.contents.fingerprint(with_buffers=True)
-        if state.steps == 1:
-            rounds = "running the first round"
-        else:
-            rounds = "running the rounds that have built something"
-        ways = [rounds if state.steps else "", "reading the data again" if writer.has_read else "", "writing back"]
-        attempt.proof.restored(self._step, sample, " and ".join(filter(None, ways)), writer.can_read_again)
+        strategy = _describe_strategy(state.steps, has_reread_data=writer.has_read)
+        attempt.proof.restored(self._step, sample, strategy, writer.can_read_again)
         if attempt.resharding is None:
             self._on_arrival(attempt.restored)
         self._leave(self._step, stepped)
@@ -568,6 +625,27 @@ class Resumer:
         self._engine.go_on(step, stepped)
 
 
+def _describe_strategy(warmup_steps: int, *, has_reread_data: bool) -> str:
+    """Name the resume strategy. Snapshots store this text and later resumes compare it, so it must not change."""
+    actions = []
+    if warmup_steps == 1:
+        actions.append("running the first round")
+    elif warmup_steps:
+        actions.append("running the rounds that have built something")
+    if has_reread_data:
+        actions.append("reading the data again")
+    actions.append("writing back")
+    return " and ".join(actions)
+
+
+def _record_position_problem(attempt: ResumeAttempt, problem: str) -> None:
+    """Record that a loop did not reach its captured item."""
+    if attempt.captured.notes.taken is not None and attempt.old_rank is None:
+        attempt.proof.findings.faults.append(problem)
+    else:
+        attempt.proof.findings.differences.append(problem)
+
+
 def _read(restored: Restored) -> Captured:
     try:
         return Captured(restored)
@@ -580,12 +658,15 @@ def _recall(attempt: ResumeAttempt) -> None:
     attempt.captured.check_notes()
     engine = attempt.engine
     notes = attempt.captured.notes
-    now = dividing_time()
-    engine.recall(notes.learned, [*notes.lost_times, (now if notes.time is None else notes.time, now)])
+
+    now_s = dividing_time()
+    captured_s = now_s if notes.time is None else notes.time
+    engine.recall(notes.learned, [*notes.lost_times, (captured_s, now_s)])
     engine.count_evaluations(counts=notes.evaluation_counts)
     engine.learned.pop(NO_REPEAT, None)
     if attempt.hashes.lessons.before.get("other_data"):
         engine.learned[READS_AGAIN] = True
+
     if attempt.resharding is None:
         attempt.proof.expect(notes.process)
     if not attempt.is_shared:  # else it would draw another rank's numbers
@@ -596,6 +677,11 @@ def _restored_tensors(attempt: ResumeAttempt) -> Iterator[torch.Tensor]:
     """Yield what the restore will probably fill. Frozen parameters come last, since they must be searched for."""
     objects = attempt.engine.objects
     yield from objects.parameters(())
-    yield from (state for each in objects.optimizers for state, _ in states_of(each, 0))
-    found = restore.counterparts(attempt.captured, {}, objects, searches=True)["roots"]
-    yield from (each for root in found if root is not MISSING for each in root.parameters())
+    for optimizer in objects.optimizers:
+        for state, _ in states_of(optimizer, 0):
+            yield state
+
+    models = restore.counterparts(attempt.captured, {}, objects, searches=True)["roots"]
+    for model in models:
+        if model is not MISSING:
+            yield from model.parameters()

@@ -83,16 +83,16 @@ class _Nothing:
         return self
 
     __call__ = _self
-    __enter__ = __call__
-    __getitem__ = __call__
+    __enter__ = _self
+    __getitem__ = _self
     __add__ = _self
-    __radd__ = __add__
-    __sub__ = __add__
-    __rsub__ = __add__
-    __mul__ = __add__
-    __rmul__ = __add__
-    __truediv__ = __add__
-    __rtruediv__ = __add__
+    __radd__ = _self
+    __sub__ = _self
+    __rsub__ = _self
+    __mul__ = _self
+    __rmul__ = _self
+    __truediv__ = _self
+    __rtruediv__ = _self
 
     def __getattr__(self, name: str) -> _Nothing:
         if name.startswith("__"):
@@ -153,15 +153,16 @@ class Sandbox:
         self._databases: dict[Any, bool] = {}
         """The connections that only read for now, and whether each was in a transaction."""
         self._silence: silence.RoundSilence | None = None
+
         self._open: Any = builtins.open
         patched = functools.wraps(self._open)(functools.partial(self._opened))
         for owner in (builtins, io):
             patches.put(table.SANDBOX, owner, "open", patched)
         for module, (name, position) in _WRITERS.items():
             wrap = functools.partial(self._wrap_writer, name, position)
-            when_imported(module, wrap, "the setup may overwrite a checkpoint that the loop has written")
-        for traced in (Sandbox._guarded, Sandbox._exempted, Sandbox._on_audit, Sandbox._on_profile):
-            untraced(traced.__code__)
+            when_imported(module, wrap, "the program's setup may overwrite a checkpoint that its training loop wrote")
+        for method in (Sandbox._guarded, Sandbox._exempted, Sandbox._on_audit, Sandbox._on_profile):
+            untraced(method.__code__)
         sys.addaudithook(functools.partial(Sandbox._on_audit, self))
 
     @property
@@ -175,9 +176,14 @@ class Sandbox:
     def guards(self, frame: FrameType) -> bool:
         """Return whether a refusal ends only a call of this frame, and not the frame itself. In a round that holds for
         the callbacks of libraries too, or one rank would leave out the rest of its step."""
-        is_callback = self._silence is not None and _CALLBACK.match(frame.f_code.co_name)
-        is_library = is_callback and is_walked(module := module_of(frame)) and not module.startswith("torch.")
-        return self.is_guarding and (is_program(frame.f_code.co_filename) or bool(is_library))
+        if not self.is_guarding:
+            return False
+        if is_program(frame.f_code.co_filename):
+            return True
+        if self._silence is None or not _CALLBACK.match(frame.f_code.co_name):
+            return False
+        module = module_of(frame)
+        return is_walked(module) and not module.startswith("torch.")
 
     @property
     def _is_free(self) -> bool:
@@ -210,7 +216,7 @@ class Sandbox:
         if patches.is_installed(table.SENDS):
             return
 
-        def watching(original: Callable[..., object]) -> Callable[..., object]:
+        def wrap_send(original: Callable[..., object]) -> Callable[..., object]:
             def send(*args: object, **kwargs: object) -> object:
                 if self.is_guarding and training_thread.is_current():
                     self._at_send(sys._getframe(1))
@@ -219,28 +225,29 @@ class Sandbox:
             return send
 
         for name in _SENDS:
-            patches.wrap(table.SENDS, socket.socket, name, watching)
+            patches.wrap(table.SENDS, socket.socket, name, wrap_send)
         if (ssl := sys.modules.get("ssl")) is not None:
-            patches.wrap(table.SENDS, ssl.SSLSocket, "send", watching)
+            patches.wrap(table.SENDS, ssl.SSLSocket, "send", wrap_send)
 
     def begin_round(self) -> None:
-        self._silence = self._silence or silence.RoundSilence(self._refuse, self.guards)
+        if self._silence is None:
+            self._silence = silence.RoundSilence(self._refuse, self.guards)
 
     def note_forward(self) -> None:
         if self._silence is not None:
             self._silence.has_forward = True
 
     def end_round(self, *, waits: bool = True) -> None:
-        ending, self._silence = self._silence, None
-        if ending is not None:
-            with ending:
+        silencer, self._silence = self._silence, None
+        if silencer is not None:
+            with silencer:
                 if waits:
-                    ending.settle()
+                    silencer.settle()
 
     def before_save(self, _: bool) -> None:
         """Refuse a save in another thread during a round. ``at_call`` sees only the main one."""
         if self._silence is not None and not training_thread.is_current():
-            self._refuse("a save")
+            self._refuse("a checkpoint save")
 
     def note_files(self, objects: Iterable[object], positioned: Iterable[str]) -> None:
         """Learn of the program's open files, before ``begin``.
@@ -256,7 +263,7 @@ class Sandbox:
         """Refuse outside effects from now on. Call it at the end of the set-up."""
         self._since_s = dividing_time()
         self._stage = "closed"
-        self._threads = {each.ident for each in threading.enumerate()} - {training_thread.ident}
+        self._threads = {thread.ident for thread in threading.enumerate()} - {training_thread.ident}
         self._scratch.divert()
         self.watch_calls(is_on=True)
 
@@ -268,12 +275,14 @@ class Sandbox:
         patches.remove(table.HIDING)
         patches.remove(table.SANDBOX)
         self.end_round(waits=False)
+
         for database, was_in_transaction in self._databases.items():
             with contextlib.suppress(database.Error):  # it is closed
                 database.execute("pragma query_only = off")
                 if not was_in_transaction:
                     database.rollback()
         self._databases = {}
+
         if keeps_files:
             self._muted_writers.close()
             self._scratch.give_back()
@@ -288,37 +297,48 @@ class Sandbox:
             in_use = set(map(_absolute, places.written_files()))
         else:
             in_use = set()
-        removed = [Path(each) for each in self._saved if each not in in_use and not os.path.isdir(each)]  # noqa: PTH112
+        removed = [Path(name) for name in self._saved if name not in in_use and not os.path.isdir(name)]  # noqa: PTH112
         for path in removed:
             path.unlink(missing_ok=True)
+
         for folder in map(Path, reversed(self._folders)):
-            if any(folder in each.parents for each in removed):
+            if any(folder in path.parents for path in removed):
                 with contextlib.suppress(OSError):  # it has other files
                     folder.rmdir()
 
     def _is_kept(self, path: object) -> bool:
         """Return whether this is a file or a folder from before the sandbox was closed."""
-        if not isinstance(path, (str, bytes, os.PathLike)) or _is_cache(name := _absolute(path)):
+        if not isinstance(path, (str, bytes, os.PathLike)):
             return False
+        name = _absolute(path)
+        if _is_cache(name):
+            return False
+
         if self._stage != "closed":
             return self._stage == "set-up" and (name in self._touched or self._is_of_loop(name))
         try:
-            return os.lstat(name).st_mtime < self._since_s or (
-                Path(name).is_dir() and any(map(self._is_kept, Path(name).iterdir()))
-            )
+            if os.lstat(name).st_mtime < self._since_s:
+                return True
+            return Path(name).is_dir() and any(map(self._is_kept, Path(name).iterdir()))
         except OSError:
             return False
 
     def _opened(self, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
-        writes = isinstance(mode, str) and ("r" not in mode or ("+" in mode and self._stage == "closed"))
-        if not writes or isinstance(file, int) or self._is_free or len(args) > 5 or kwargs.get("opener"):
+        is_write = isinstance(mode, str) and ("r" not in mode or ("+" in mode and self._stage == "closed"))
+        has_opener = len(args) > 5 or kwargs.get("opener")
+        if not is_write or isinstance(file, int) or self._is_free or has_opener:
             return self._open(file, mode, *args, **kwargs)
+
         if self._is_kept(file) and (self._stage == "closed" or "w" in mode or "x" in mode):
             caller = sys._getframe(1)
-            is_mapped = module_of(caller).startswith("numpy") and caller.f_code.co_name == "__new__"
-            kwargs["opener"] = _open_untruncated if is_mapped else self._scratch.opener
+            is_memmap = module_of(caller).startswith("numpy") and caller.f_code.co_name == "__new__"
+            if is_memmap:
+                kwargs["opener"] = _open_untruncated
+            else:
+                kwargs["opener"] = self._scratch.opener
         elif "a" in mode and self._is_kept(file) and stateful_files.is_torn_stream(_absolute(file)):
             stateful_files.set_aside(_absolute(file))
+
         self._is_opening = "opener" in kwargs
         try:
             opened = self._open(file, mode, *args, **kwargs)
@@ -330,20 +350,17 @@ class Sandbox:
     def _wrap_writer(self, name: str, position: int, module: object) -> None:
         """Keep a save of the setup from replacing a file of the loop. Most of the setup runs without ``at_call``."""
 
-        def redirecting(original: Callable[..., object]) -> Callable[..., object]:
+        def wrap_write(original: Callable[..., object]) -> Callable[..., object]:
             def write(*args: Any, **kwargs: object) -> object:
                 if self.is_in_set_up and len(args) > position and self._is_kept(args[position]):
-                    args = (
-                        *args[:position],
-                        self._scratch.path_for(os.fsdecode(args[position])),
-                        *args[position + 1 :],
-                    )
+                    scratch_path = self._scratch.path_for(os.fsdecode(args[position]))
+                    args = (*args[:position], scratch_path, *args[position + 1 :])
                 return original(*args, **kwargs)
 
             return write
 
         if self._stage == "set-up":
-            patches.wrap(table.SANDBOX, module, name, redirecting)
+            patches.wrap(table.SANDBOX, module, name, wrap_write)
 
     def at_call(self, frame: FrameType) -> None:
         """Look at a call of a function that writes without ``open``."""
@@ -351,21 +368,26 @@ class Sandbox:
         name = frame.f_code.co_name
         if self._engine.inside:
             return
+
         if self._silence is not None and name in silence.WATCHED:
             self._silence.at_call(frame)
         elif (argument := _SAVERS.get((module, name))) is not None:
-            path = frames.variables(frame)[argument]
-            is_named = self._stage == "closed" and isinstance(path, (str, os.PathLike))
-            if self._is_kept(path) or (is_named and os.path.lexists(path) and _absolute(path) not in self._saved):
-                frames.assign(frame, argument, self._scratch.path_for(os.fsdecode(path)))
-            elif is_named:
-                self._saved.append(os.path.abspath(path))  # noqa: PTH100
+            self._redirect_save(frame, argument)
         elif self._stage == "closed" and module.startswith("torch.distributed.checkpoint") and "save" in name:
             self._refuse("a distributed checkpoint")
         elif self._stage == "closed" and module.startswith("fsspec."):
-            given = frames.variables(frame)
-            if _changes_remotely(name, given):
-                self._refuse(f"a change of {given.get('path') or 'a bucket'}")
+            variables = frames.variables(frame)
+            if _changes_remotely(name, variables):
+                self._refuse(f"a write to {variables.get('path') or 'a bucket'}")
+
+    def _redirect_save(self, frame: FrameType, argument: str) -> None:
+        """Point the path ``argument`` of a save function at a scratch file if it would overwrite an earlier file."""
+        path = frames.variables(frame)[argument]
+        is_tracked = self._stage == "closed" and isinstance(path, (str, os.PathLike))
+        if self._is_kept(path) or (is_tracked and os.path.lexists(path) and _absolute(path) not in self._saved):
+            frames.assign(frame, argument, self._scratch.path_for(os.fsdecode(path)))
+        elif is_tracked:
+            self._saved.append(os.path.abspath(path))  # noqa: PTH100
 
     # -- refusing ------------------------------------------------------------------------------------------------------
 
@@ -373,7 +395,9 @@ class Sandbox:
         self.excuses += 1
         if self._silence is None:  # a round is silent about that too
             self.refused.append(what[:200])
-        raise RefusedCall(what) if training_thread.is_current() else RuntimeError(f"lmres has refused {what}")
+        if training_thread.is_current():
+            raise RefusedCall(what)
+        raise RuntimeError(f"lmres blocked {what}, because this code is being rerun to resume training")
 
     def _on_audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         if self._stage != "closed" and (event not in _OF_SET_UP or self._stage == "ended"):
@@ -384,42 +408,65 @@ class Sandbox:
             self._before_new_tracer()
         if self._is_free:
             return
+
         # Nothing is refused in the set-up and its threads, so a new file gets the bytes of the one that it replaces.
         if self._stage != "closed" or threading.get_ident() in self._threads:
             if event == "os.rename" and self._replaces_kept_file(*arguments):
-                shutil.copy2(arguments[1], arguments[0])
+                source, target = arguments[:2]
+                shutil.copy2(target, source)
             elif event == "os.utime" and self._is_kept(arguments[0]):
                 self._touched.add(_absolute(arguments[0]))
         elif event == "open":
-            if arguments[2] & (os.O_TRUNC | os.O_APPEND) and not self._is_opening and self._is_kept(arguments[0]):
-                self._refuse(f"writing {arguments[0]}")
-            if arguments[2] & os.O_CREAT and self._is_new(arguments[0]):
-                self._saved.append(_absolute(arguments[0]))
+            path, _, flags = arguments[:3]
+            if flags & (os.O_TRUNC | os.O_APPEND) and not self._is_opening and self._is_kept(path):
+                self._refuse(f"writing {path}")
+            if flags & os.O_CREAT and self._is_new(path):
+                self._saved.append(_absolute(path))
         elif event == "os.mkdir":
-            if self._is_new(arguments[0]):
-                self._folders.append(_absolute(arguments[0]))
-        elif event in ("os.symlink", "os.link") and self._silence is not None and not _is_cache(str(arguments[1])):
-            self._refuse(f"the link {arguments[1]}")
+            path = arguments[0]
+            if self._is_new(path):
+                self._folders.append(_absolute(path))
+        elif event in ("os.symlink", "os.link"):
+            link = arguments[1]
+            if self._silence is not None and not _is_cache(str(link)):
+                self._refuse(f"creating the link {link}")
         elif event in _CHANGES:
-            is_relative = event in ("os.remove", "os.rmdir") and arguments[1] not in (None, -1)
-            if not is_relative:
+            has_dir_fd = event in ("os.remove", "os.rmdir") and arguments[1] not in (None, -1)
+            if not has_dir_fd:
                 self._at_change(event, arguments[: _CHANGES[event]])
-        elif event in _COMMANDS and (running := stack(sys._getframe())):
-            is_own = is_program(running[-1].f_code.co_filename)  # libraries ask the machine by commands
-            if is_own and not _is_below(sys._getframe(), ("torch", "platform", "ctypes")):
-                self._refuse(f"the command {arguments[0]}")
-        elif event == "http.client.send" and isinstance(arguments[1], bytes) and (sent := _REQUEST.match(arguments[1])):
-            self._refuse(f"the request {sent[1].decode(errors='replace').partition('?')[0]}")
+        elif event in _COMMANDS:
+            self._on_command(command=arguments[0])
+        elif event == "http.client.send":
+            self._on_http_send(data=arguments[1])
+
+    def _on_command(self, command: object) -> None:
+        """Block a subprocess that the program's own code starts."""
+        callers = stack(sys._getframe())
+        if not callers or not is_program(callers[-1].f_code.co_filename):  # libraries ask the machine by commands
+            return
+        if not _is_below(sys._getframe(), ("torch", "platform", "ctypes")):
+            self._refuse(f"the command {command}")
+
+    def _on_http_send(self, data: object) -> None:
+        """Block an HTTP request that may modify something on the server."""
+        if not isinstance(data, bytes):
+            return
+        request = _REQUEST.match(data)
+        if request is not None:
+            method_and_path, _, _ = request[1].decode(errors="replace").partition("?")
+            self._refuse(f"the request {method_and_path}")
 
     def _at_change(self, event: str, paths: tuple[Any, ...]) -> None:
         """Refuse to remove, move or replace what is kept. ``paths``: the file, and for a move also its target."""
+        source = paths[0]
+        target = paths[-1]
         is_move = len(paths) > 1
         if any(map(self._is_kept, paths)):
-            if is_move and not self._is_kept(paths[0]) and Path(paths[0]).is_file():  # it would be left behind
-                self._saved.append(os.fsdecode(paths[0]))
-            self._refuse(f"{event} of {paths[-1]}")
-        if is_move and _absolute(paths[0]) in self._saved and not os.path.lexists(paths[1]):
-            self._saved.append(_absolute(paths[1]))
+            if is_move and not self._is_kept(source) and Path(source).is_file():  # it would be left behind
+                self._saved.append(os.fsdecode(source))
+            self._refuse(f"{event} of {target}")
+        if is_move and _absolute(source) in self._saved and not os.path.lexists(target):
+            self._saved.append(_absolute(target))
 
     def _is_new(self, path: str | int) -> bool:
         """Return whether a round is about to create this output."""
@@ -429,13 +476,16 @@ class Sandbox:
         return not (_is_cache(name) or "tfevents" in name or silence.is_loading(sys._getframe()))
 
     def _replaces_kept_file(self, source: str, target: str, *folders: int | None) -> bool:
-        are_files = all(os.path.isfile(each) and not os.path.islink(each) for each in (source, target))  # noqa: PTH113, PTH114
-        return are_files and set(folders) <= {None, -1} and self._is_kept(target) and not self._is_kept(source)
+        are_files = all(os.path.isfile(path) and not os.path.islink(path) for path in (source, target))  # noqa: PTH113, PTH114
+        if not are_files or not set(folders) <= {None, -1}:
+            return False
+        return self._is_kept(target) and not self._is_kept(source)
 
     def _on_profile(self, frame: FrameType, event: str, called: object) -> None:
         if event != "c_call" or self._stage != "closed" or self._engine.inside:
             return
         self._on_c_call(called)
+
         owner = getattr(called, "__self__", None)
         name = getattr(called, "__name__", "")
         if type(owner).__module__ == "sqlite3" and name.startswith("execute"):
@@ -446,9 +496,10 @@ class Sandbox:
                 database.execute("pragma query_only = on")
         if self._silence is not None and type(owner) is queue.SimpleQueue and name.startswith("put"):
             self._silence.at_put(frame)
-        is_sent = isinstance(owner, socket.socket) and name.startswith("send")
-        is_sent |= type(owner).__name__ == "_SSLSocket" and name == "write"
-        if is_sent:
+
+        is_socket_send = isinstance(owner, socket.socket) and name.startswith("send")
+        is_tls_write = type(owner).__name__ == "_SSLSocket" and name == "write"
+        if is_socket_send or is_tls_write:
             self._at_send(frame)
 
     def _at_send(self, frame: FrameType) -> None:
@@ -470,18 +521,19 @@ class Sandbox:
             return called(*args, **kwargs)
 
     def _guarded(self, called: Callable[..., object], /, *args: object, **kwargs: object) -> object:
-        before = self.excuses
+        skips_before = self.excuses
         try:
             if self.is_guarding and not profile_hook.is_called(self._on_profile):  # the program uses a profiler
                 self._show_call(called, args)
             return called(*args, **kwargs)
         except (RefusedCall, Exception) as error:
-            is_repeated = self._silence is not None and isinstance(error, FileExistsError)
-            is_excused = self.excuses != before and not isinstance(error, StopIteration)
-            if self._stage != "closed" or not (is_excused or is_repeated or isinstance(error, RefusedCall)):
+            is_caused_by_rerun = self._silence is not None and isinstance(error, FileExistsError)
+            follows_skip = self.excuses != skips_before and not isinstance(error, StopIteration)
+            if self._stage != "closed" or not (follows_skip or is_caused_by_rerun or isinstance(error, RefusedCall)):
                 raise
             if type(error).__module__ == "sqlite3" and self._silence is None:
-                self.refused.append("a change of an SQLite database")
+                self.refused.append("a write to an SQLite database")
+
         self._after_refusal()  # Python has dropped the hook that has raised
         self.watch_calls(is_on=True)
         return nothing_for(sys._getframe(1))
@@ -499,31 +551,35 @@ def wrap_call(frame: FrameType, wrapper: Callable[..., object]) -> None:
     """If the frame is about to make a call, let it call ``wrapper`` with that function as the first argument."""
     slot = frames.callee_slot(frame)
     if slot is not None:
-        called = frames.on_stack(frame, slot)
-        if callable(called) and getattr(called, "__module__", None) not in _LOOKS_AT_CALLER:
-            frames.put_on_stack(frame, slot, functools.partial(wrapper, called))
+        callee = frames.on_stack(frame, slot)
+        if callable(callee) and getattr(callee, "__module__", None) not in _LOOKS_AT_CALLER:
+            frames.put_on_stack(frame, slot, functools.partial(wrapper, callee))
 
 
 def nothing_for(frame: FrameType) -> object:
     """Return ``NOTHING`` as the result of the call that the program makes, as often as it unpacks that."""
     while module_of(frame).startswith("lmres.") and frame.f_back is not None:
         frame = frame.f_back
-    following = (flow := flow_of(frame.f_code)).instructions[flow.index(frame.f_lasti) + 1]
-    if following.opname == "UNPACK_SEQUENCE":
-        return (NOTHING,) * following.argval
+
+    flow = flow_of(frame.f_code)
+    next_instruction = flow.instructions[flow.index(frame.f_lasti) + 1]
+    if next_instruction.opname == "UNPACK_SEQUENCE":
+        return (NOTHING,) * next_instruction.argval
     return NOTHING
 
 
 def _changes_remotely(name: str, given: dict[str, Any]) -> bool:
     """Return whether this function of fsspec writes a remote file, or runs a coroutine that does not only read."""
     if name == "open":
-        return "r" not in str(given.get("mode", "r")) and "file" not in getattr(given.get("self"), "protocol", "file")
-    called = getattr(given.get("func"), "__name__", "")
+        is_write = "r" not in str(given.get("mode", "r"))
+        return is_write and "file" not in getattr(given.get("self"), "protocol", "file")
+
+    coroutine_name = getattr(given.get("func"), "__name__", "")
     arguments = given.get("args", ())
-    if called.startswith("_call") and arguments:
+    if coroutine_name.startswith("_call") and arguments:
         operation = str(arguments[0])
     else:
-        operation = called
+        operation = coroutine_name
     return name == "sync" and not _READS_REMOTELY.match(operation)
 
 
@@ -541,8 +597,9 @@ def _is_cache(path: str) -> bool:
 
 def _is_below(frame: FrameType | None, modules: tuple[str, ...]) -> bool:
     """Return whether one of these modules has led to this frame, after the last frame of the program or a library."""
-    last = next(iter(stack(frame)[-1:]), None)
-    while frame is not None and frame is not last:
+    callers = stack(frame)
+    innermost_caller = callers[-1] if callers else None
+    while frame is not None and frame is not innermost_caller:
         if module_of(frame).startswith(modules) and frame.f_globals is not globals():
             return True
         frame = frame.f_back

@@ -47,7 +47,8 @@ class ScratchFiles:
         """Return a descriptor of a new scratch file for this path. It is an ``opener`` for ``open``."""
         scratch = tempfile.TemporaryFile()  # noqa: SIM115
         is_copy = not flags & os.O_CREAT
-        self._by_inode[os.fstat(scratch.fileno()).st_ino] = _Scratch(os.path.abspath(path), scratch, is_copy)  # noqa: PTH100
+        inode = os.fstat(scratch.fileno()).st_ino
+        self._by_inode[inode] = _Scratch(os.path.abspath(path), scratch, is_copy)  # noqa: PTH100
         if is_copy:
             with self._open(path, "rb") as real:
                 shutil.copyfileobj(real, scratch)
@@ -56,36 +57,41 @@ class ScratchFiles:
 
     def path_for(self, path: str) -> str:
         """Return a path with the same name in a scratch folder."""
-        self._folder = self._folder or tempfile.TemporaryDirectory(prefix="lmres-")
+        if self._folder is None:
+            self._folder = tempfile.TemporaryDirectory(prefix="lmres-")
         return f"{self._folder.name}/{Path(path).name}"
 
     def divert(self) -> None:
         """Put a scratch file behind each file that the program has open only for writing."""
         for file in self._open_files():
-            number = file.fileno()
-            if (flags := _flags(number)) & (os.O_APPEND | os.O_WRONLY) and os.fstat(number).st_nlink:
+            fd = file.fileno()
+            flags = _flags(fd)
+            if flags & (os.O_APPEND | os.O_WRONLY) and os.fstat(fd).st_nlink:
                 file.flush()
-                path = os.readlink(f"/proc/self/fd/{number}")  # noqa: PTH115
-                if self._is_plain(path, number):
-                    _replace(number, self.opener(path, flags | os.O_CREAT))
+                path = os.readlink(f"/proc/self/fd/{fd}")  # noqa: PTH115
+                if self._is_plain(path, fd):
+                    _replace(fd, self.opener(path, flags | os.O_CREAT))
                 else:  # the writer needs all of its bytes in one file
-                    _note_restart(number)
+                    _note_restart(fd)
 
     def give_back(self) -> None:
         """Let each open descriptor of a scratch file go on in the real file, and remove all scratch files."""
-        if not all(self._is_plain(scratch.path, number) for number, scratch in self._descriptors()):
+        if not all(self._is_plain(scratch.path, fd) for fd, scratch in self._descriptors()):
             gc.collect()  # a writer that a warm-up iteration has left behind must not replace a finished file
+
         with self.at_ends():
-            for number, scratch in self._descriptors():
-                if not self._is_plain(scratch.path, number):
-                    self._adopt(number, scratch)
+            for fd, scratch in self._descriptors():
+                if not self._is_plain(scratch.path, fd):
+                    self._adopt(fd, scratch)
                     continue
-                real = os.open(scratch.path, os.O_CREAT | _flags(number), 0o666)
+                real_fd = os.open(scratch.path, os.O_CREAT | _flags(fd), 0o666)
                 if scratch.is_copy:
-                    os.lseek(real, os.lseek(number, 0, os.SEEK_CUR), os.SEEK_SET)
+                    offset = os.lseek(fd, 0, os.SEEK_CUR)
+                    os.lseek(real_fd, offset, os.SEEK_SET)
                 else:
-                    os.lseek(real, 0, os.SEEK_END)
-                _replace(number, real)
+                    os.lseek(real_fd, 0, os.SEEK_END)
+                _replace(fd, real_fd)
+
         for scratch in self._by_inode.values():
             scratch.file.close()
         if self._folder is not None:
@@ -98,26 +104,26 @@ class ScratchFiles:
         if stateful_files.has_stateful_format(path):
             return False
         is_text = any(hasattr(file, "encoding") and file.fileno() == number for file in self._open_files())
-        if (
-            is_text
-            or _flags(number) != os.O_WRONLY
-            or self.positioned is None
-            or os.path.realpath(path) in self.positioned
-        ):
+        if is_text or _flags(number) != os.O_WRONLY:
+            return True
+        if self.positioned is None or os.path.realpath(path) in self.positioned:
             return True
         return not stateful_files.is_binary(path)
 
     def _adopt(self, number: int, scratch: _Scratch) -> None:
         """Let a descriptor go on in a real file that has all bytes of its scratch file."""
-        appends = bool(_flags(number) & os.O_APPEND)
-        if not appends or stateful_files.is_torn_stream(scratch.path):
+        is_append = bool(_flags(number) & os.O_APPEND)
+        if not is_append or stateful_files.is_torn_stream(scratch.path):
             stateful_files.set_aside(scratch.path)
+
         scratch.file.seek(0)
         with self._open(scratch.path, "ab") as target:
             shutil.copyfileobj(scratch.file, target)
-        real = os.open(scratch.path, _flags(number))
-        os.lseek(real, os.lseek(number, 0, os.SEEK_CUR), os.SEEK_SET)
-        _replace(number, real)
+
+        real_fd = os.open(scratch.path, _flags(number))
+        offset = os.lseek(number, 0, os.SEEK_CUR)
+        os.lseek(real_fd, offset, os.SEEK_SET)
+        _replace(number, real_fd)
         _note_restart(number)
 
     @contextlib.contextmanager
@@ -131,19 +137,21 @@ class ScratchFiles:
             file.seek(0, os.SEEK_END)
 
     def _open_files(self) -> list[IO[bytes]]:
-        return [each for each in self._written if not each.closed and each.seekable()]
+        return [file for file in self._written if not file.closed and file.seekable()]
 
     def _descriptors(self) -> Iterator[tuple[int, _Scratch]]:
         """Yield the program's descriptors of scratch files."""
-        own = {scratch.file.fileno() for scratch in self._by_inode.values()}
-        for number in map(int, os.listdir("/proc/self/fd")) if own else ():  # noqa: PTH208
+        internal_fds = {scratch.file.fileno() for scratch in self._by_inode.values()}
+        if not internal_fds:
+            return
+
+        for fd in map(int, os.listdir("/proc/self/fd")):  # noqa: PTH208
+            if fd in internal_fds:
+                continue
             with contextlib.suppress(OSError):  # that of the listing
-                if number not in own:
-                    found = self._by_inode.get(os.fstat(number).st_ino)
-                else:
-                    found = None
-                if found is not None and os.path.sameopenfile(number, found.file.fileno()):
-                    yield number, found
+                scratch = self._by_inode.get(os.fstat(fd).st_ino)
+                if scratch is not None and os.path.sameopenfile(fd, scratch.file.fileno()):
+                    yield fd, scratch
 
 
 def _note_restart(number: int) -> None:

@@ -78,12 +78,15 @@ class Seeker:
         self._stops = stops
         self._sandbox = sandbox
         self._is_loose = is_loose
-        texts = [text for site in (*route.running, *route.ended) for text in (*site.calls, site.loop)]
+
+        sites = (*route.running, *route.ended)
+        texts = [text for site in sites for text in (*site.calls, site.loop)]
         self._functions = {(text.module, text.function) for text in texts}
         self._names = {name for _, name in self._functions}
         self._tracing = Tracing()
         self._untraced = UntracedSetup(self._tracing, texts, is_loose=is_loose)
-        self._loop_functions = {site.loop[:2] for site in (*route.running, *route.ended)}
+        self._loop_functions = {(site.loop.module, site.loop.function) for site in sites}
+
         self._is_on = False
         self._has_begun = False
         self._traced: dict[int, int] = {}
@@ -119,9 +122,9 @@ class Seeker:
         """Go on in a frame that is at the head of this loop, or else at its first line."""
         self._follow_round = None
         self.keep_tracing()
-        follower = self._follower_of(frame)
-        assert follower is not None
-        follower.forget(frame, loop, is_inside=is_at_head or not loop.has(frame.f_lineno))
+        tracer = self._follower_of(frame)
+        assert tracer is not None
+        tracer.forget(frame, loop, is_inside=is_at_head or not loop.has(frame.f_lineno))
 
     def keep_tracing(self) -> None:
         """Trace again after Python has dropped our function. But a round computes untraced."""
@@ -132,9 +135,9 @@ class Seeker:
 
     def end_loop(self, frame: FrameType, loop: SourceLoop) -> None:
         """Let a ``while`` loop in any running frame end with its present round."""
-        follower = self._follower_of(frame) or _Follower(self, is_on_route=False)
-        follower.ending.add(loop)
-        self._tracing.follow(frame, follower, needs_opcodes=True)
+        tracer = self._follower_of(frame) or _Follower(self, is_on_route=False)
+        tracer.ending.add(loop)
+        self._tracing.follow(frame, tracer, needs_opcodes=True)
 
     def drop_route(self) -> None:
         self.route = Route((), ())
@@ -147,6 +150,7 @@ class Seeker:
         sys._getframe().f_trace_opcodes = True  # Python 3.12 traces no instructions unless a frame has asked before
         self._sandbox.after_refusals(self.keep_tracing)
         self._sandbox.before_new_tracers(self._tracing.expect_guest)
+
         self._tracing.only_names = _WATCHED | self._names | {IMPORTER}  # the set-up must stay quick
         self._tracing.start(self._choose, self._on_call)
         if self.has_route and ("__main__", "<module>") not in self._functions:
@@ -154,25 +158,26 @@ class Seeker:
 
     def _watch_new_threads(self) -> None:
         """Move to the first new thread that calls a function with a training loop."""
-        theirs: Any = threading.gettrace()
+        previous_trace: Any = threading.gettrace()
 
         def on_call(frame: FrameType, event: str, argument: object) -> TraceFunction | None:
             if not self._is_on or self._has_begun:
-                sys.settrace(theirs)
-            elif (
-                frame.f_code.co_name in self._names and (module_of(frame), frame.f_code.co_name) in self._loop_functions
-            ):
-                sys.settrace(theirs)
+                sys.settrace(previous_trace)
+                return frame.f_trace
+
+            name = frame.f_code.co_name
+            if name in self._names and (module_of(frame), name) in self._loop_functions:
+                sys.settrace(previous_trace)
                 training_thread.claim()
                 self._tracing.start(self._choose, self._on_call)
             return frame.f_trace
 
-        def put_back() -> None:
+        def restore_trace() -> None:
             if threading.gettrace() is on_call:
-                threading.settrace(theirs)
+                threading.settrace(previous_trace)
 
         threading.settrace(on_call)
-        self._while_on.callback(put_back)
+        self._while_on.callback(restore_trace)
 
     def stop(self) -> None:
         if self._is_on:
@@ -183,6 +188,7 @@ class Seeker:
     def _on_call(self, frame: FrameType) -> tuple[OnEvent, bool] | None:
         if self._untraced.is_import(frame):
             return self._untraced.at_import_event, True
+
         name = frame.f_code.co_name
         if name in _COMPUTE_ONLY and self.is_running and module_of(frame).startswith("torch."):
             return self._sandbox.exempt_call, True
@@ -193,14 +199,16 @@ class Seeker:
         return self._choose(frame)
 
     def _choose(self, frame: FrameType) -> tuple[_Follower, bool] | None:
-        follower = self._follower_of(frame)  # a generator is called again after each yield
-        if follower is None:
+        tracer = self._follower_of(frame)  # a generator is called again after each yield
+        if tracer is None:
             name = frame.f_code.co_name
-            is_on_route = name in self._names and (module_of(frame), name) in self._functions
-            if not (is_on_route or (self.has_route and self._sandbox.guards(frame) and self.may_trace(frame))):
-                return None
-            follower = _Follower(self, is_on_route=is_on_route)
-        return follower, self._has_begun
+            is_on_path = name in self._names and (module_of(frame), name) in self._functions
+            if not is_on_path:
+                needs_guard = self.has_route and self._sandbox.guards(frame)
+                if not needs_guard or not self.may_trace(frame):
+                    return None
+            tracer = _Follower(self, is_on_route=is_on_path)
+        return tracer, self._has_begun
 
     def _follower_of(self, frame: FrameType) -> _Follower | None:
         handler = self._tracing.handler_of(frame)
@@ -214,33 +222,60 @@ class Seeker:
     def enter(self, frame: FrameType, loop: SourceLoop) -> Site | None:
         """Handle the beginning of a loop statement. Return its site if it is on the route."""
         site = self.site_of(frame, loop)
-        if site is not None and not self._has_begun:
+        if site is None:
+            return None
+
+        if not self._has_begun:
             self._has_begun = True
             self._tracing.only_names = None
             self._untraced.stop()
             self._stops.at_first_loop(frame)
-            for each, _ in traceback.walk_stack(frame) if self._is_on else ():
-                if (follower := self._follower_of(each)) is not None:
-                    self._tracing.follow(each, follower, needs_opcodes=True)
-        if site is not None and site not in self.route.running and self._is_on and not self.is_running:
+            if self._is_on:
+                self._trace_opcodes_of_stack(frame)
+        if self.should_skip(site):
             self._stops.at_ended(frame, loop, self.route.ended.index(site))
         return site
+
+    def _trace_opcodes_of_stack(self, frame: FrameType) -> None:
+        for caller, _ in traceback.walk_stack(frame):
+            tracer = self._follower_of(caller)
+            if tracer is not None:
+                self._tracing.follow(caller, tracer, needs_opcodes=True)
+
+    def should_skip(self, site: Site) -> bool:
+        """Return whether this loop had ended before the snapshot, and must not run now."""
+        return site not in self.route.running and self._is_on and not self.is_running
 
     def site_of(self, frame: FrameType, loop: SourceLoop) -> Site | None:
         calls = calls_to(frame)
         running = [site for site in self.route.running if is_loop(site, frame, loop)]
         ended = [site for site in self.route.ended if is_loop(site, frame, loop) and _leads(calls, site.calls)]
-        found = [site for site in running if _leads(calls, site.calls)] or ended
-        found = found or [site for site in running if self._is_loose or _leads(calls, site.calls, is_exact=False)]
-        return found[0] if found else None
+
+        for site in running:
+            if _leads(calls, site.calls):
+                return site
+        if ended:
+            return ended[0]
+        for site in running:
+            if self._is_loose or _leads(calls, site.calls, is_exact=False):
+                return site
+        return None
 
     def is_on_the_way(self, frame: FrameType) -> bool:
         """Return whether the frame's present statement leads to the captured head."""
         function = function_of(frame)
-        name = (module_of(frame), frame.f_code.co_name)
+        module = module_of(frame)
+        name = frame.f_code.co_name
         statement = function.statement_at(frame.f_lineno or 0)
-        found = (function.find(text) for text in self.route.running[-1].calls if text[:2] == name)
-        return statement is not None and any(each is statement or (each and each.excludes(statement)) for each in found)
+        if statement is None:
+            return False
+
+        for text in self.route.running[-1].calls:
+            if text.module == module and text.function == name:
+                call = function.find(text)
+                if call is statement or (call is not None and call.excludes(statement)):
+                    return True
+        return False
 
 
 class _Follower:
@@ -263,6 +298,7 @@ class _Follower:
             return
         if not seeker._has_begun and self._is_before_path(frame, event):
             return
+
         if self.ending and event == "line":
             self._end_loops(frame)
         if self._is_on_route and event == "line":
@@ -272,6 +308,7 @@ class _Follower:
                 seeker._after_refusal(frame)
             self._follow_line(frame)
             self._is_guarded = not seeker.is_on_the_way(frame)
+
         if event in ("line", "opcode"):
             self._follow_heads(frame)
         if event == "opcode" and seeker._is_on:
@@ -294,10 +331,12 @@ class _Follower:
 
     def forget(self, frame: FrameType, loop: SourceLoop, *, is_inside: bool) -> None:
         """Wait for the head of this loop again, and unless ``is_inside`` also for its beginning."""
-        inner = {each for each in self._inside if loop.has(each.statement.first)}
-        self._begun = {each for each in self._begun if not loop.has(each.statement.first)}
-        kept = [each for each in self._inside if each not in inner or (is_inside and each is loop)]
-        self._inside = {each: self._seeker.site_of(frame, each) for each in kept}
+        nested_loops = {other for other in self._inside if loop.has(other.statement.first)}
+        self._begun = {other for other in self._begun if not loop.has(other.statement.first)}
+        remaining_loops = [
+            other for other in self._inside if other not in nested_loops or (is_inside and other is loop)
+        ]
+        self._inside = {other: self._seeker.site_of(frame, other) for other in remaining_loops}
 
     def _end_loops(self, frame: FrameType) -> None:
         for loop in list(self.ending):
@@ -315,12 +354,13 @@ class _Follower:
         for loop in function_of(frame).loops:
             if loop in self._inside and not loop.has(line) and loop.statement.node.end_lineno != line:
                 self._gates = {}
-                if (site := self._inside.pop(loop)) is not None and site in seeker.route.running and seeker._is_on:
+                site = self._inside.pop(loop)
+                if site is not None and site in seeker.route.running and seeker._is_on:
                     seeker._stops.is_lost(site)
             elif loop not in self._inside and loop.has(line) and seeker._is_on:
                 site = seeker.enter(frame, loop)
                 self._inside[loop] = site
-                if site is not None and site not in seeker.route.running and seeker._is_on and not seeker.is_running:
+                if site is not None and seeker.should_skip(site):
                     self._leave_out(frame, loop)
                     return
 
@@ -331,42 +371,60 @@ class _Follower:
 
     def _follow_heads(self, frame: FrameType) -> None:
         seeker = self._seeker
-        route = self._seeker.route
+        call_path = seeker.route
         for loop, site in list(self._inside.items()):
-            if loop in self._begun or site is None or site not in route.running or not seeker._is_on:
+            if loop in self._begun or site is None or site not in call_path.running or not seeker._is_on:
                 continue
-            is_last = site == route.running[-1] and not seeker.is_running
-            if is_last and route.exit == route.running[-1].loop:
+            is_last = site == call_path.running[-1] and not seeker.is_running
+            if is_last and call_path.exit == call_path.running[-1].loop:
                 if loop.target is None or frame.f_lasti in loop.gates:
                     with loop_end.at_header(frame, loop):
                         seeker._stops.at_head(frame, loop, is_last=True)
             elif loop.head == frame.f_lasti:
                 self._begun.add(loop)
-                if is_last and route.exit:
-                    line = loop_end.go_to(frame, loop, function_of(frame).find(route.exit))
+                if is_last and call_path.exit:
+                    self._go_to_exit(frame, loop, site, call_path.exit)
                 else:
-                    line = 0
-                if line < 0:
-                    seeker._stops.is_lost(site)
-                else:
-                    self._exit = (line, loop) if line else None
-                    seeker._stops.at_head(frame, loop, is_last=is_last and not line)
-        if self._exit is not None and self._exit[0] == frame.f_lineno and seeker._is_on:
-            seeker._stops.at_head(frame, self._exit[1], is_last=True)
+                    self._exit = None
+                    seeker._stops.at_head(frame, loop, is_last=is_last)
+
+        if self._exit is not None:
+            exit_line, exit_loop = self._exit
+            if exit_line == frame.f_lineno and seeker._is_on:
+                seeker._stops.at_head(frame, exit_loop, is_last=True)
+
+    def _go_to_exit(self, frame: FrameType, loop: SourceLoop, site: Site, exit_text: Text) -> None:
+        """Move from the loop head to the statement at which the captured process left the loop."""
+        listener = self._seeker._stops
+        line = loop_end.go_to(frame, loop, function_of(frame).find(exit_text))
+        if line < 0:  # the statement is unreachable
+            listener.is_lost(site)
+        elif line == 0:  # the jump succeeded
+            self._exit = None
+            listener.at_head(frame, loop, is_last=True)
+        else:  # the program must run up to that line
+            self._exit = (line, loop)
+            listener.at_head(frame, loop, is_last=False)
 
 
 def is_loop(site: Site, frame: FrameType, loop: SourceLoop) -> bool:
-    return site.loop[:2] == loop.statement.text[:2] and function_of(frame).find(site.loop) is loop.statement
+    text = loop.statement.text
+    is_same_function = site.loop.module == text.module and site.loop.function == text.function
+    return is_same_function and function_of(frame).find(site.loop) is loop.statement
 
 
 def _leads(calls: Sequence[tuple[FrameType, Statement]], wanted: Sequence[Text], *, is_exact: bool = True) -> bool:
     """Return whether these frames run the wanted calls. If not ``is_exact``, another call counts once the wanted one
     cannot come any more: the program may take another branch after it has loaded its own checkpoint."""
-    if [statement.text[:2] for _, statement in calls] != [text[:2] for text in wanted]:
+    functions = [(statement.text.module, statement.text.function) for _, statement in calls]
+    if functions != [(text.module, text.function) for text in wanted]:
         return False
+
     for (frame, statement), text in zip(calls, wanted, strict=True):
-        found = function_of(frame).find(text)
-        is_over = found is None or found.first < statement.first or found.excludes(statement)
-        if found is not statement and (is_exact or not is_over):
+        expected_call = function_of(frame).find(text)
+        is_unreachable = (
+            expected_call is None or expected_call.first < statement.first or expected_call.excludes(statement)
+        )
+        if expected_call is not statement and (is_exact or not is_unreachable):
             return False
     return True

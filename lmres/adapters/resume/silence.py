@@ -50,15 +50,18 @@ class RoundSilence(contextlib.ExitStack):
 
     def _hide_output(self) -> None:
         _flush()
-        with contextlib.suppress(OSError), open(os.devnull, "rb+") as nowhere:  # it may have no output
-            self.callback(os.close, output := os.dup(1))
-            self.callback(os.dup2, output, 1)
-            os.dup2(nowhere.fileno(), 1)
+        with contextlib.suppress(OSError), open(os.devnull, "rb+") as devnull:  # it may have no output
+            stdout_fd = os.dup(1)
+            self.callback(os.close, stdout_fd)
+            self.callback(os.dup2, stdout_fd, 1)
+            os.dup2(devnull.fileno(), 1)
         self.callback(_flush)
-        for own in (vars(each) for each in (sys.stderr, sys.__stderr__) if hasattr(each, "__dict__")):
-            if "write" not in own:
-                own["write"] = len
-                self.callback(own.pop, "write", None)
+
+        for stream in (sys.stderr, sys.__stderr__):
+            if hasattr(stream, "__dict__") and "write" not in vars(stream):
+                vars(stream)["write"] = len
+                self.callback(vars(stream).pop, "write", None)
+
         self.callback(logging.disable, logging.root.manager.disable)
         logging.disable()
 
@@ -66,50 +69,59 @@ class RoundSilence(contextlib.ExitStack):
         module = module_of(frame)
         name = frame.f_code.co_name
         caller = frame.f_back
-        if name in _REPORTS and module.partition(".")[0] in REPORTERS:
-            self._refuse(f"a report to {module.partition('.')[0]}")
+        if name in _REPORTS:
+            package, _, _ = module.partition(".")
+            if package in REPORTERS:
+                self._refuse(f"logging to {package}")
         if not (module.startswith(_WAITING) and caller is not None and self._is_held(caller)):
             return
+
         owner: Any = frames.variables(frame).get("self")
-        if name in ("submit", "apply_async"):
-            frames.assign(frame, "fn" if name == "submit" else "func", _do_nothing)
+        if name == "submit":
+            frames.assign(frame, "fn", _do_nothing)
+        elif name == "apply_async":
+            frames.assign(frame, "func", _do_nothing)
         elif name == "put":
             self.at_put(caller)
         elif name == "get" and self._has_refused_item and module.endswith(("queue", "queues")) and owner.empty():
-            self._refuse("an answer to a refused item")
+            self._refuse("waiting for the reply to a dropped queue item")
         elif name == "start" and hasattr(owner, "run") and not (module == "threading" and owner.daemon):
             vars(owner)["run"] = _do_nothing
 
     def at_put(self, caller: FrameType) -> None:
         if self._is_held(caller):
             self._has_refused_item = True
-            self._refuse("an item for another thread or process")
+            self._refuse("queuing an item for another thread or process")
 
     def _is_held(self, caller: FrameType) -> bool:
-        while caller.f_back is not None and (
-            module_of(caller).startswith("lmres.") or caller.f_code.co_name.endswith("_nowait")
-        ):
+        while caller.f_back is not None:
+            is_wrapper = module_of(caller).startswith("lmres.") or caller.f_code.co_name.endswith("_nowait")
+            if not is_wrapper:
+                break
             caller = caller.f_back
         return self.has_forward and self._guards(caller) and not is_loading(caller)
 
     def settle(self) -> None:
         """Wait until the new threads have ended or wait themselves, but at most ``SETTLE_S``."""
-        end_s = time.monotonic() + SETTLE_S
-        while time.monotonic() < end_s:
-            tops = current_frames()
-            new = (tops.get(each.ident or 0) for each in set(threading.enumerate()) - self._threads)
-            if all(top is None or module_of(top).startswith(_WAITING) for top in new):
+        deadline_s = time.monotonic() + SETTLE_S
+        while time.monotonic() < deadline_s:
+            frames_by_thread = current_frames()
+            new_threads = set(threading.enumerate()) - self._threads
+            top_frames = (frames_by_thread.get(thread.ident or 0) for thread in new_threads)
+            if all(frame is None or module_of(frame).startswith(_WAITING) for frame in top_frames):
                 return
             time.sleep(0.005)
 
 
 def is_loading(frame: FrameType) -> bool:
     """Return whether an iterator of the program makes this call."""
-    return any(
-        each.f_code.co_name in ("__next__", "__iter__", "__getitem__")
-        or (each.f_code.co_flags & CO_GENERATOR and each.f_back and module_of(each.f_back) != "contextlib")
-        for each in stack(frame)
-    )
+    for caller in stack(frame):
+        if caller.f_code.co_name in ("__next__", "__iter__", "__getitem__"):
+            return True
+        is_generator = caller.f_code.co_flags & CO_GENERATOR
+        if is_generator and caller.f_back and module_of(caller.f_back) != "contextlib":
+            return True
+    return False
 
 
 def _do_nothing(*args: object, **kwargs: object) -> None:
@@ -117,6 +129,6 @@ def _do_nothing(*args: object, **kwargs: object) -> None:
 
 
 def _flush() -> None:
-    for each in (sys.stdout, sys.__stdout__):
+    for stream in (sys.stdout, sys.__stdout__):
         with contextlib.suppress(AttributeError, OSError, ValueError):  # the program meets that error itself
-            each.flush()  # type: ignore[union-attr]
+            stream.flush()  # type: ignore[union-attr]

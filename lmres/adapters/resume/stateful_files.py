@@ -41,6 +41,7 @@ def is_torn_stream(path: str) -> bool:
     name = next((module for signature, module in _STREAMS.items() if _head(path).startswith(signature)), None)
     if name is None:
         return False
+
     module = importlib.import_module(name)
     try:
         with module.open(path, "rb") as file:
@@ -55,13 +56,14 @@ def set_aside(path: str) -> None:
     """Rename a file so that a new writer can begin a valid one, and tell the user."""
     if not _head(path):
         return
-    names = (f"{path}.before-restart-{number}" for number in itertools.count(1))
-    kept = next(name for name in names if not os.path.lexists(name))
+
+    candidates = (f"{path}.before-restart-{number}" for number in itertools.count(1))
+    backup_path = next(name for name in candidates if not os.path.lexists(name))
     with contextlib.suppress(FileNotFoundError):  # another rank has renamed it
-        Path(path).rename(kept)
+        Path(path).rename(backup_path)
         say(
-            f"lmres: {path} cannot be continued, because its writer has a state. The program begins a new file, and the"
-            f" earlier contents are in {kept}"
+            f"lmres: cannot append to {path} after the restart, because its file format does not allow it. The program"
+            f" starts a new file, and the earlier contents are in {backup_path}"
         )
 
 
@@ -76,13 +78,13 @@ def set_aside_before_setup(paths: Iterable[str], is_of_loop: Callable[[str], boo
 def muted_writers(objects: Iterable[Any]) -> Iterator[None]:
     """Drop the records that repeated code gives to the compressed text files and the archives among these objects."""
     with contextlib.ExitStack() as stack:
-        for each in objects:
-            for name in _RECORD_WRITERS.get(type(each).__module__, ()):
-                _shadow(stack, each, name, lambda *args, **kwargs: None)
-            if type(each) is io.TextIOWrapper and type(each.buffer).__module__ in _STREAMS.values():
-                _flush(each)
-                _shadow(stack, each.buffer, "write", len)
-                stack.callback(_flush, each)
+        for obj in objects:
+            for name in _RECORD_WRITERS.get(type(obj).__module__, ()):
+                _shadow(stack, obj, name, lambda *args, **kwargs: None)
+            if type(obj) is io.TextIOWrapper and type(obj.buffer).__module__ in _STREAMS.values():
+                _flush(obj)
+                _shadow(stack, obj.buffer, "write", len)
+                stack.callback(_flush, obj)
         yield
 
 

@@ -118,40 +118,47 @@ class UnreadTensors:
     def _putting_off(self, original: Callable[..., object]) -> Callable[..., object]:
         def read_data(reader: FileSystemReader, plan: LoadPlan, planner: LoadPlanner) -> object:
             if getattr(reader, "use_collectives", True):
-                save = _save_of(getattr(planner, "metadata", None))
+                save_id = _save_of(getattr(planner, "metadata", None))
             else:
-                save = None
-            if save is None or not self._may_put_off(planner):
+                save_id = None
+            if save_id is None or not self._may_put_off(planner):
                 return original(reader, plan, planner)
-            load = _Load(next(self._numbers), copy.copy(reader), plan, save, _stamp(reader))
-            now = []
-            later = []
+
+            load = _Load(next(self._numbers), copy.copy(reader), plan, save_id, _stamp(reader))
+            immediate = []
+            deferred = []
             for item in plan.items:
-                into = planner.resolve_tensor(item) if item.type.name == "TENSOR" else None
-                if into is not None and _is_worth_it(into, item):
-                    later.append(_Read(load, item, into.data))  # a late read must not raise the version counter
+                target = planner.resolve_tensor(item) if item.type.name == "TENSOR" else None
+                if target is not None and _is_worth_it(target, item):
+                    deferred.append(_Read(load, item, target.data))  # a late read must not raise the version counter
                 else:
-                    now.append(item)
-            tensors = sum(item.type.name == "TENSOR" for item in plan.items)
-            if sum(read.into.nbytes for read in later) < MEAN_BYTES * tensors:
+                    immediate.append(item)
+
+            tensor_items = [item for item in plan.items if item.type.name == "TENSOR"]
+            if sum(read.into.nbytes for read in deferred) < MEAN_BYTES * len(tensor_items):
                 return original(reader, plan, planner)
-            done = original(reader, dataclasses.replace(plan, items=now), planner)
+
+            future = original(reader, dataclasses.replace(plan, items=immediate), planner)
             with self._lock:
-                for read in later:
+                for read in deferred:
                     self._reads.setdefault(_storage(read.into), []).append(read)
             self._guard()
-            return done
+            return future
 
         return read_data
 
     def _may_put_off(self, planner: LoadPlanner) -> bool:
         from torch.distributed.checkpoint import DefaultLoadPlanner
 
-        is_plain = getattr(planner.commit_tensor, "__func__", None) is DefaultLoadPlanner.commit_tensor
-        has_other_modes = torch._C._len_torch_dispatch_stack() > (self._mode is not None)
-        is_seen = training_thread.is_current() and self._is_watched() and not has_other_modes
-        is_seen = is_seen and not profile_hook.is_taken()
-        return is_plain and is_seen and not self._is_over and not _has_program_thread()
+        has_default_commit = getattr(planner.commit_tensor, "__func__", None) is DefaultLoadPlanner.commit_tensor
+        expected_modes = 0 if self._mode is None else 1
+        has_other_modes = torch._C._len_torch_dispatch_stack() > expected_modes
+
+        if not training_thread.is_current() or not self._is_watched():
+            return False
+        if has_other_modes or profile_hook.is_taken():
+            return False
+        return has_default_commit and not self._is_over and not _has_program_thread()
 
     # -- noticing a use ------------------------------------------------------------------------------------------------
 
@@ -175,7 +182,8 @@ class UnreadTensors:
     def _use(self, tensors: Iterable[torch.Tensor]) -> None:
         with self._lock:
             if self._reads and not self._is_reading:
-                self._read({_storage(part) for each in tensors for part in _plain(each)} & self._reads.keys())
+                storages = {_storage(plain) for tensor in tensors for plain in _plain(tensor)}
+                self._read(storages & self._reads.keys())
 
     def at_call(self, frame: FrameType) -> None:
         if self._mode is not None and _runs_unseen(frame):
@@ -192,27 +200,38 @@ class UnreadTensors:
     # -- reading -------------------------------------------------------------------------------------------------------
 
     def _read(self, storages: Iterable[int]) -> None:
-        by_load: dict[int, list[_Read]] = defaultdict(list)
-        chosen = list(storages)
-        for read in (read for each in chosen for read in self._reads[each]):
-            by_load[read.load.number].append(read)
+        reads_by_load: dict[int, list[_Read]] = defaultdict(list)
+        selected = list(storages)
+        for storage in selected:
+            for read in self._reads[storage]:
+                reads_by_load[read.load.number].append(read)
+
         self._is_reading = True
         try:
-            for _, reads in sorted(by_load.items()):
+            for _, reads in sorted(reads_by_load.items()):
                 with self._failing(), quiet():
                     self._read_of_one_load(reads)
         finally:
             self._is_reading = False
-        for each in chosen:
-            del self._reads[each]
+
+        for storage in selected:
+            del self._reads[storage]
 
     def _read_of_one_load(self, reads: list[_Read]) -> None:
-        _, reader, plan, save, stamp = reads[0].load
-        if _stamp(reader) != stamp and (found := _save_of(reader.read_metadata())) != save:
-            raise ResumeError(f"the checkpoint {reader.path} was replaced during the set-up: save {found}, not {save}")
+        load = reads[0].load
+        reader = load.reader
+        if _stamp(reader) != load.stamp:
+            save_id = _save_of(reader.read_metadata())
+            if save_id != load.save:
+                raise ResumeError(
+                    f"the checkpoint {reader.path} was replaced while the program was loading it: found save id"
+                    f" {save_id}, expected {load.save}"
+                )
+
         targets = {id(read.item): read.into for read in reads}
         planner = SimpleNamespace(resolve_tensor=lambda item: targets[id(item)], commit_tensor=lambda *_: None)
-        self._read_data(reader, dataclasses.replace(plan, items=[read.item for read in reads]), planner).wait()
+        plan = dataclasses.replace(load.plan, items=[read.item for read in reads])
+        self._read_data(reader, plan, planner).wait()
 
     def read_all(self) -> None:
         """Read what is left, and stop guarding. A later load is put off again."""
@@ -220,10 +239,12 @@ class UnreadTensors:
             if self._is_reading:
                 return
             self._read(self._reads)
+
         if self._mode is not None and training_thread.is_current():
             modes = [torch._C._pop_torch_dispatch_stack(None) for _ in range(torch._C._len_torch_dispatch_stack())]
-            for mode in (each for each in reversed(modes) if each is not self._mode):
-                torch._C._push_on_torch_dispatch_stack(mode)
+            for mode in reversed(modes):
+                if mode is not self._mode:
+                    torch._C._push_on_torch_dispatch_stack(mode)
             if self._mode in modes:  # else the program has switched all modes off for a moment
                 self._mode = None
                 patches.remove(table.UNREAD_MEMORY)
@@ -232,19 +253,25 @@ class UnreadTensors:
     def keep_only(self, tensors: Iterator[torch.Tensor]) -> None:
         """Read all but the memory of these tensors. They are taken only while some memory is left."""
         with self._lock:
-            left = set(self._reads)
-            while left and (tensor := next(tensors, None)) is not None:
-                left -= set(map(_storage, _plain(tensor)))
-            self._read(left)
+            to_read = set(self._reads)
+            while to_read:
+                tensor = next(tensors, None)
+                if tensor is None:
+                    break
+                to_read -= set(map(_storage, _plain(tensor)))
+            self._read(to_read)
 
     def overwritten(self, tensors: Iterable[torch.Tensor]) -> None:
         """Forget the items inside these plain tensors, which the restore is about to fill, and read the others."""
         with self._lock:
-            spans = defaultdict(list)
-            for each in tensors if self._reads else ():
-                spans[_storage(each)].append(each)
+            tensors_by_storage = defaultdict(list)
+            if self._reads:
+                for tensor in tensors:
+                    tensors_by_storage[_storage(tensor)].append(tensor)
+
             for storage, reads in self._reads.items():
-                reads[:] = [read for read in reads if not any(_covers(each, read.into) for each in spans[storage])]
+                restored = tensors_by_storage[storage]
+                reads[:] = [read for read in reads if not any(_covers(tensor, read.into) for tensor in restored)]
             self._read(self._reads)
 
     def _in_child(self) -> None:
@@ -275,8 +302,9 @@ class _BeforeUse(TorchDispatchMode):  # type: ignore[misc]
     ) -> object:
         name = func.name().partition(".")[0]
         is_view = name in _VIEWS and not _is_wrapper(args[0])
-        if not (is_view or name in _NEED_NO_VALUES or (name == "aten::copy_" and _is_same(*args[:2]))):
-            self._use(each for each in pytree.tree_leaves((args, kwargs)) if isinstance(each, torch.Tensor))
+        is_self_copy = name == "aten::copy_" and _is_same(*args[:2])
+        if not (is_view or is_self_copy or name in _NEED_NO_VALUES):
+            self._use(leaf for leaf in pytree.tree_leaves((args, kwargs)) if isinstance(leaf, torch.Tensor))
         return func(*args, **(kwargs or {}))
 
 
@@ -287,18 +315,20 @@ def _stamp(reader: FileSystemReader) -> object:
         if (remote := getattr(reader.fs, "fs", None)) is not None:  # of fsspec
             remote.invalidate_cache(path)
             return remote.ukey(path)
-        found = os.stat(path)  # noqa: PTH116
+        status = os.stat(path)  # noqa: PTH116
     except Exception as error:  # equal to no other stamp, so the metadata is read
         pass_on(error)
         return object()
-    return found.st_ino, found.st_mtime_ns, found.st_size
+    return status.st_ino, status.st_mtime_ns, status.st_size
 
 
 def _is_worth_it(into: torch.Tensor, item: ReadItem) -> bool:
     """An item that does not fit is left to the reader, which says so. A storage that NumPy shares is not resizable."""
-    is_plain = type(into) in (torch.Tensor, torch.nn.Parameter) and into.layout is torch.strided
-    is_plain = is_plain and (into.is_cpu or into.is_cuda) and into.untyped_storage().resizable()
-    return is_plain and into.shape == item.lengths and into.nbytes > SMALL_BYTES
+    if type(into) not in (torch.Tensor, torch.nn.Parameter) or into.layout is not torch.strided:
+        return False
+    if not (into.is_cpu or into.is_cuda) or not into.untyped_storage().resizable():
+        return False
+    return bool(into.shape == item.lengths and into.nbytes > SMALL_BYTES)
 
 
 def _is_wrapper(tensor: torch.Tensor) -> bool:
@@ -309,12 +339,13 @@ def _plain(tensor: torch.Tensor) -> list[torch.Tensor]:
     """Return the tensors that have the memory of this one, such as the shard in a DTensor."""
     if not _is_wrapper(tensor):
         return [tensor] if torch._C._has_storage(tensor) else []
+
     if hasattr(tensor, "__tensor_flatten__"):
         names = tensor.__tensor_flatten__()[0]
     else:
         names = vars(tensor)
     inner = pytree.tree_leaves([getattr(tensor, name) for name in names])
-    return [part for each in inner if isinstance(each, torch.Tensor) for part in _plain(each)]
+    return [part for leaf in inner if isinstance(leaf, torch.Tensor) for part in _plain(leaf)]
 
 
 def _storage(tensor: torch.Tensor) -> int:
@@ -322,25 +353,29 @@ def _storage(tensor: torch.Tensor) -> int:
 
 
 def _places(tensor: torch.Tensor) -> list[tuple[object, ...]]:
-    return [(_storage(each), each.storage_offset(), each.shape, each.stride(), each.dtype) for each in _plain(tensor)]
+    return [(_storage(part), part.storage_offset(), part.shape, part.stride(), part.dtype) for part in _plain(tensor)]
 
 
 def _is_same(into: torch.Tensor, source: object) -> bool:
     """Return whether a copy changes nothing, as those of ``load_state_dict`` after a load in place."""
     if not isinstance(source, torch.Tensor) or getattr(into, "_spec", None) != getattr(source, "_spec", None):
         return False
-    return _places(into) == _places(source) != []
+    layouts = _places(into)
+    return layouts == _places(source) and bool(layouts)
 
 
 def _covers(whole: torch.Tensor, part: torch.Tensor) -> bool:
     """Return whether a tensor has all the memory of another one in the same storage."""
 
-    def span(each: torch.Tensor) -> tuple[int, int]:
-        last = sum((size - 1) * stride for size, stride in zip(each.shape, each.stride(), strict=True))
-        return each.storage_offset() * each.element_size(), (each.storage_offset() + last + 1) * each.element_size()
+    def byte_range(tensor: torch.Tensor) -> tuple[int, int]:
+        first = tensor.storage_offset()
+        last = first + sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
+        return first * tensor.element_size(), (last + 1) * tensor.element_size()
 
-    (begin, end), (first, last) = span(whole), span(part)
-    return end - begin == whole.nbytes and begin <= first and last <= end
+    whole_start, whole_end = byte_range(whole)
+    part_start, part_end = byte_range(part)
+    is_dense = whole_end - whole_start == whole.nbytes
+    return is_dense and whole_start <= part_start and part_end <= whole_end
 
 
 def _runs_unseen(frame: FrameType) -> bool:
@@ -351,15 +386,19 @@ def _runs_unseen(frame: FrameType) -> bool:
         while module_of(caller).startswith(_THREADING) and caller.f_back is not None:
             caller = caller.f_back
         return caller is not frame and is_program(caller.f_code.co_filename)
+
     if not module_of(frame).startswith("torch."):
         return False
-    return name != "_call_impl" or next(frames.variables(frame)["self"].parameters(), None) is not None
+    if name != "_call_impl":
+        return True
+    module = frames.variables(frame)["self"]
+    return next(module.parameters(), None) is not None
 
 
 def _has_program_thread() -> bool:
     """Return whether another thread is in the program's own code."""
-    others = (top for ident, top in current_frames().items() if ident != threading.get_ident())
-    files = (frame.f_code.co_filename for top in others for frame, _ in traceback.walk_stack(top))
+    top_frames = (top for ident, top in current_frames().items() if ident != threading.get_ident())
+    files = (frame.f_code.co_filename for top in top_frames for frame, _ in traceback.walk_stack(top))
     return any(not file.startswith("<") and is_program(file) for file in files)
 
 
@@ -372,12 +411,14 @@ def _is_extension(module: str | None) -> bool:
     """Return whether this module of a C function is linked with torch, and is not torch's own."""
     if not module or module.partition(".")[0] == "torch":
         return False
+
     file = getattr(sys.modules.get(module), "__dict__", {}).get("__file__")
     if not isinstance(file, str):  # built in, a submodule, or loaded by ``torch.utils.cpp_extension``
         is_known = module in sys.modules or "." in module
         if is_known:
             return _is_extension(module.rpartition(".")[0])
         return True
+
     if not file.endswith(tuple(importlib.machinery.EXTENSION_SUFFIXES)):
         return False
     try:

@@ -62,7 +62,9 @@ class UntracedSetup:
         return self._is_on and frame.f_code.co_name == IMPORTER and not self._trains_in_import
 
     def at_import_event(self, frame: FrameType, event: str) -> None:
-        slot = frames.callee_slot(frame) if event == "opcode" else None
+        if event != "opcode":
+            return
+        slot = frames.callee_slot(frame)
         if slot is not None and getattr(frames.on_stack(frame, slot), "__name__", "") == f"{IMPORTER}_unlocked":
             self.at_instruction(frame)
 
@@ -70,6 +72,7 @@ class UntracedSetup:
         """Return whether ``at_instruction`` needs the instructions of the frame's present line."""
         if not self._is_on or self._is_loose or frame.f_code.co_flags & SUSPENDS:
             return False
+
         key = id(frame.f_code), frame.f_lineno
         if key not in self._verdicts:
             statement = function_of(frame).statement_at(frame.f_lineno or 0)
@@ -80,6 +83,7 @@ class UntracedSetup:
         """Pause if the frame is about to make a call or to begin a ``for`` loop."""
         if not self._is_on or not self._tracing.may_pause():
             return
+
         flow = flow_of(frame.f_code)
         slot = frames.callee_slot(frame)
         if slot is not None and callable(frames.on_stack(frame, slot)):
@@ -88,6 +92,7 @@ class UntracedSetup:
             replacement = _Loop(frames.on_stack(frame, slot))
         else:
             return
+
         frames.put_on_stack(frame, slot, replacement)
         self._tracing.pause_for(replacement)
 
@@ -95,16 +100,18 @@ class UntracedSetup:
         function = function_of(frame)
         if any(loop.target is None and loop.has(statement.first) for loop in function.loops):
             return False  # to pause in each iteration of a ``while`` loop costs more than it saves
+
         if isinstance(statement.node, ast.For):
-            end = statement.node.end_lineno
+            last_line = statement.node.end_lineno
         else:
-            end = statement.last
+            last_line = statement.last
+
         for text in self._path:
-            if text[:2] != statement.text[:2]:
+            if text.module != statement.text.module or text.function != statement.text.function:
                 continue
             on_path = function.find(text)
             if on_path is None or on_path.text.text != text.text:  # the source was edited
                 return False
-            if on_path.first <= (end or 0) or on_path.excludes(statement):
+            if on_path.first <= (last_line or 0) or on_path.excludes(statement):
                 return False
         return True
