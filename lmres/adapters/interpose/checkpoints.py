@@ -24,10 +24,15 @@ def around_each(make: Callable[[Callable[..., Any], bool], Callable[..., object]
 
     def wrap(names: tuple[str, ...], owner: ModuleType | type) -> None:
         package = sys.modules.get(owner.__name__.rpartition(".")[0])
-        for name in filter(partial(hasattr, owner), names):
-            patches.wrap(table.OTHER_FILES, owner, name, lambda found: make(found, "save" in name), package)  # noqa: B023
+        for name in names:
+            if hasattr(owner, name):
+                is_save = "save" in name
+                patches.wrap(table.OTHER_FILES, owner, name, lambda original: make(original, is_save), package)  # noqa: B023
 
-    for module, names in _FUNCTIONS.items():
-        when_imported(module, partial(wrap, names), lost)
+    def wrap_transformers(module: ModuleType) -> None:
+        wrap(("save_pretrained",), module.PreTrainedModel)
+
+    for module_name, names in _FUNCTIONS.items():
+        when_imported(module_name, partial(wrap, names), lost)
     # It writes several files, and may work for a long time between them.
-    when_imported("transformers.modeling_utils", lambda found: wrap(("save_pretrained",), found.PreTrainedModel), lost)
+    when_imported("transformers.modeling_utils", wrap_transformers, lost)

@@ -21,13 +21,13 @@ _PACKAGE = __file__.removesuffix(os.sep.join(("adapters", "interpose", "compiler
 
 def hide_package() -> None:
     """Apply the rule as soon as Dynamo is imported."""
-    when_imported("torch._dynamo.trace_rules", _add_rule, "torch.compile may compile functions of lmres")
+    when_imported("torch._dynamo.trace_rules", _add_rule, "torch.compile may compile internal lmres functions")
 
 
 def _add_rule(rules: ModuleType) -> None:
-    inlined = getattr(rules, "BUILTIN_INLINE_WHEN_CALLED", None)
-    if inlined is not None:
-        inlined.add(_PACKAGE)
+    inlined_paths = getattr(rules, "BUILTIN_INLINE_WHEN_CALLED", None)
+    if inlined_paths is not None:
+        inlined_paths.add(_PACKAGE)
         rules.add("lmres")
     elif not patches.is_installed(table.COMPILER):
         _replace_check(rules)
@@ -36,10 +36,10 @@ def _add_rule(rules: ModuleType) -> None:
 def _replace_check(rules: ModuleType) -> None:
     """Apply the rule in a version of torch that has no list of skipped packages which it looks through."""
     original: Callable[..., object] = rules.check_file
-    result: Any = rules.SkipResult
+    skip_result_type: Any = rules.SkipResult
 
     @patches.replacing(table.COMPILER, rules, "check_file")
     def check_file(filename: str | None, is_inlined_call: bool = False) -> object:
         if filename is not None and filename.startswith(_PACKAGE):
-            return result(not is_inlined_call, "file belongs to lmres")
+            return skip_result_type(not is_inlined_call, "file belongs to lmres")
         return original(filename, is_inlined_call)

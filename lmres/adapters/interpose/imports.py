@@ -33,7 +33,7 @@ def when_imported(name: str, then: Callable[[ModuleType], None], otherwise: str)
 
 
 def put_first(finder: Any) -> None:
-    sys.meta_path[:] = [finder, *(each for each in sys.meta_path if each is not finder)]
+    sys.meta_path[:] = [finder, *(other for other in sys.meta_path if other is not finder)]
 
 
 def take_out(finder: Any) -> None:
@@ -53,32 +53,35 @@ class ImportWatch:
 
     def find_spec(self, fullname: str, path: object = None, target: object = None) -> ModuleSpec | None:
         package = fullname.rpartition(".")[0]
-        if package in self.waiting and _is_begun(module := sys.modules.get(package)):  # a finder has passed us by
-            self.follow(package, module)
+        if package in self.waiting:
+            module = sys.modules.get(package)
+            if _is_begun(module):  # a finder has passed us by
+                self.follow(package, module)
         if fullname not in self.waiting:
             return None
+
         finders = list(sys.meta_path)
-        here = next((i for i, finder in enumerate(finders) if finder is self), -1)
-        before = self._observed
-        for finder in finders[here + 1 :]:  # earlier finders have been asked, and one of them may be asking us
-            find = getattr(finder, "find_spec", None)
-            if find is None:
+        own_index = next((i for i, finder in enumerate(finders) if finder is self), -1)
+        hooked_before = self._observed
+        for finder in finders[own_index + 1 :]:  # earlier finders have been asked, and one of them may be asking us
+            find_spec = getattr(finder, "find_spec", None)
+            if find_spec is None:
                 continue
-            spec: ModuleSpec | None = find(fullname, path, target)
+            spec: ModuleSpec | None = find_spec(fullname, path, target)
             if spec is not None:
-                self._observe(fullname, spec.loader, is_only=self._observed == before)
+                self._observe(fullname, spec.loader, is_only=self._observed == hooked_before)
                 return spec
         return None
 
     def follow(self, name: str, module: Any) -> None:
         """Wait for the end of an import that has begun: Python then sets ``_initializing`` of the module's spec."""
         spec: Any = module.__spec__
-        plain = type(spec)
+        spec_class = type(spec)
         watch = self
-        if hasattr(plain, "_lmres_watch"):
+        if hasattr(spec_class, "_lmres_watch"):
             return
 
-        class Initializing(plain):  # type: ignore[misc, valid-type]
+        class Initializing(spec_class):  # type: ignore[misc, valid-type]
             _lmres_watch = name
 
             @property
@@ -87,7 +90,7 @@ class ImportWatch:
 
             @_initializing.setter
             def _initializing(self, value: bool) -> None:
-                self.__class__ = plain
+                self.__class__ = spec_class
                 self._initializing = value
                 if name in sys.modules:  # else it has failed, and may be tried again
                     watch._imported(name, module)
@@ -96,50 +99,55 @@ class ImportWatch:
 
     def _observe(self, name: str, loader: Any, *, is_only: bool) -> None:
         """Change the loader's class. ``is_only``: no loader inside this one is observed."""
-        plain = type(loader)
+        loader_class = type(loader)
         watch = self
-        if getattr(plain, "_lmres_watch", None) == name:
+        if getattr(loader_class, "_lmres_watch", None) == name:
             return
-        if (theirs := getattr(loader, "__dict__", {}).get("exec_module")) is not None:  # it would hide our method
+
+        instance_exec_module = getattr(loader, "__dict__", {}).get("exec_module")
+        if instance_exec_module is not None:  # it would hide our method
 
             def exec_module(module: ModuleType) -> None:
-                theirs(module)
+                instance_exec_module(module)
                 watch._imported(name, module)
 
             loader.exec_module = exec_module
             return
 
-        class ObservedLoader(plain):  # type: ignore[misc, valid-type]
+        class ObservedLoader(loader_class):  # type: ignore[misc, valid-type]
             _lmres_watch = name
 
             def exec_module(self, module: ModuleType) -> None:
-                self.__class__ = plain
-                plain.exec_module(self, module)  # not the instance's, which another hook may have set around this
+                self.__class__ = loader_class
+                loader_class.exec_module(
+                    self, module
+                )  # not the instance's, which another hook may have set around this
                 watch._imported(name, module)
 
             def __reduce_ex__(self, protocol: object) -> tuple[object, ...]:
                 import copyreg
 
-                return copyreg._reconstructor, (plain, object, None), dict(self.__dict__)  # type: ignore[attr-defined]
+                return copyreg._reconstructor, (loader_class, object, None), dict(self.__dict__)  # type: ignore[attr-defined]
 
-        ObservedLoader.__name__ = plain.__name__
-        ObservedLoader.__qualname__ = plain.__qualname__
-        ObservedLoader.__module__ = plain.__module__
+        ObservedLoader.__name__ = loader_class.__name__
+        ObservedLoader.__qualname__ = loader_class.__qualname__
+        ObservedLoader.__module__ = loader_class.__module__
         try:
             loader.__class__ = ObservedLoader
             self._observed += 1
         except TypeError:
-            for _, otherwise in self.waiting.get(name, ()) if is_only else ():
-                say(f"lmres: {otherwise}: {name} has an unusual loader, {plain!r}")
+            if is_only:
+                for _, consequence in self.waiting.get(name, ()):
+                    say(f"lmres: {consequence}: cannot hook the import of {name} (unsupported loader {loader_class!r})")
 
     def _imported(self, name: str, module: ModuleType) -> None:
-        for then, otherwise in self.waiting.pop(name, ()):
+        for callback, consequence in self.waiting.pop(name, ()):
             try:
-                then(module)
+                callback(module)
             except Exception as error:
                 from lmres.system.torch_names import describe
 
-                say(f"lmres: {otherwise}: {describe(error)}")
+                say(f"lmres: {consequence}: {describe(error)}")
 
 
 _WATCH = ImportWatch()

@@ -30,8 +30,10 @@ _TOOLS = (4, 3)
 
 def _take_tool() -> int | None:
     monitoring = vars(sys).get("monitoring")
+    if monitoring is None:
+        return None
     for tool in _TOOLS:
-        if monitoring is not None and monitoring.get_tool(tool) is None:
+        if monitoring.get_tool(tool) is None:
             monitoring.use_tool_id(tool, "lmres")
             return tool
     return None
@@ -45,7 +47,8 @@ def instructions_kept() -> Iterator[None]:
     So one does that from the start. It has no callback, and its event is rare.
     """
     with contextlib.ExitStack() as stack:
-        if (tool := _take_tool()) is not None:
+        tool = _take_tool()
+        if tool is not None:
             monitoring = vars(sys)["monitoring"]
             stack.callback(monitoring.free_tool_id, tool)
             stack.callback(monitoring.set_events, tool, 0)
@@ -65,8 +68,10 @@ class _Monitored:
         """Begin, or go on; ``renew`` must follow. No reference to a frame is kept."""
         self._frames = set(map(id, frames))
         monitoring = self._monitoring
-        if (codes := [each.f_code for each in frames]) == self._codes:
+        codes = [frame.f_code for frame in frames]
+        if codes == self._codes:
             return
+
         self.stop()
         if self._tool is None:
             self._tool = _take_tool()
@@ -74,6 +79,7 @@ class _Monitored:
                 return
             monitoring.register_callback(self._tool, monitoring.events.LINE, self._at_line)
             monitoring.register_callback(self._tool, monitoring.events.PY_RETURN, self._at_return)
+
         self._codes = codes
         for code in codes:
             monitoring.set_local_events(self._tool, code, monitoring.events.LINE | monitoring.events.PY_RETURN)
@@ -86,11 +92,13 @@ class _Monitored:
             self._monitoring.set_local_events(self._tool, self._codes.pop(), 0)
 
     def _at_line(self, code: CodeType, line: int) -> None:
-        if id(frame := sys._getframe(1)) in self._frames:
+        frame = sys._getframe(1)
+        if id(frame) in self._frames:
             self._on_line(frame, line)
 
     def _at_return(self, code: CodeType, offset: int, value: object) -> None:
-        if id(frame := sys._getframe(1)) in self._frames:
+        frame = sys._getframe(1)
+        if id(frame) in self._frames:
             self._on_line(frame, RETURNS)
 
 
@@ -125,12 +133,16 @@ class _Traced:
         if code.co_flags & SUSPENDS or code is _RENEW or gettrace() != self._at_call:
             return None
         settrace(None)
-        left: _Left = self._left()
-        return left
+        return_token: _Left = self._left()
+        return return_token
 
     def _at_event(self, frame: FrameType, event: str, argument: object) -> None:
-        if id(frame) in self._frames and event in ("line", "return"):
-            self._on_line(frame, frame.f_lineno if event == "line" else RETURNS)
+        if id(frame) not in self._frames:
+            return
+        if event == "line":
+            self._on_line(frame, frame.f_lineno)
+        elif event == "return":
+            self._on_line(frame, RETURNS)
 
 
 class _Left:
@@ -148,16 +160,16 @@ def _call_by_tracer(actions: dict[tuple[int, int], Callable[[], None]]) -> Calla
     It runs when a function that the loop has called returns. If that function is ``breakpoint()``, the debugger is
     waiting for the next Python frame, and would stop in ours.
     """
-    threads = itertools.starmap(get_ident, itertools.repeat(()))
+    thread_ids = itertools.starmap(get_ident, itertools.repeat(()))
     tracers = itertools.starmap(gettrace, itertools.repeat(()))
-    keys = zip(threads, map(id, tracers), strict=False)
-    chosen = map(actions.get, keys, itertools.repeat(tuple))
-    return functools.partial(next, map(operator.methodcaller("__call__"), chosen))
+    keys = zip(thread_ids, map(id, tracers), strict=False)
+    selected_actions = map(actions.get, keys, itertools.repeat(tuple))
+    return functools.partial(next, map(operator.methodcaller("__call__"), selected_actions))
 
 
 _RENEW = _Traced.renew.__code__
 Lines = _Monitored if sys.version_info >= (3, 12) else _Traced
 """``on_line(frame, line)`` is called before each line of such a frame, and when it returns."""
 
-for _each in (_Monitored._at_line, _Monitored._at_return, _Traced._at_call, _Traced._at_event, _Left.__call__):
-    untraced(_each.__code__, all_below=True)
+for _callback in (_Monitored._at_line, _Monitored._at_return, _Traced._at_call, _Traced._at_event, _Left.__call__):
+    untraced(_callback.__code__, all_below=True)

@@ -13,6 +13,7 @@ if TYPE_CHECKING:
 _ABSENT = object()
 _installed: list[tuple[Patch, object, str, object, object]] = []
 """Row, owner, name, what the owner had, and what it has got."""
+_PATCH_INDEX = 0
 _of_set_up: set[Patch] = set()
 
 
@@ -34,8 +35,9 @@ def wrap(
     ``also``: other modules that have the function. They get the same wrapper, or it could not be pickled."""
     original = getattr(owner, name)
     wrapper = layer(original, make(original))
-    for each in (owner, *(other for other in also if getattr(other, name, None) is original)):
-        put(row, each, name, wrapper)
+    aliasing_modules = [module for module in also if getattr(module, name, None) is original]
+    for target in (owner, *aliasing_modules):
+        put(row, target, name, wrapper)
 
 
 def replacing(row: Patch, owner: object, name: str, *also: object) -> Callable[[Callable[..., object]], None]:
@@ -54,28 +56,29 @@ def layer(original: Callable[..., object], call: Callable[..., object]) -> Any:
 def untraced(code: CodeType, *, all_below: bool = False) -> None:
     """Hide our code from ``torch.compile``, but not the functions that it calls, unless ``all_below``."""
     try:
-        from torch._C._dynamo import eval_frame as frames
+        from torch._C._dynamo import eval_frame
 
-        skip, look = frames._FrameAction.SKIP, frames._FrameAction.DEFAULT
-        frames.set_code_exec_strategy(code, frames._FrameExecStrategy(skip, skip if all_below else look))
+        actions = eval_frame._FrameAction
+        callee_action = actions.SKIP if all_below else actions.DEFAULT
+        eval_frame.set_code_exec_strategy(code, eval_frame._FrameExecStrategy(actions.SKIP, callee_action))
     except (AttributeError, ImportError, TypeError):
         return  # another torch version: the compiler then traces our wrapper too
 
 
 def is_installed(row: Patch) -> bool:
-    return any(each[0] is row for each in _installed)
+    return any(entry[_PATCH_INDEX] is row for entry in _installed)
 
 
 def remove(row: Patch) -> None:
     """Put the originals back. Where the program has replaced our patch, its own stays."""
-    for entry in [each for each in reversed(_installed) if each[0] is row]:
-        _, owner, name, before, value = entry
-        if vars(owner).get(name) is value:
-            if before is _ABSENT:
+    newest_first = [entry for entry in reversed(_installed) if entry[_PATCH_INDEX] is row]
+    for _, owner, name, original, replacement in newest_first:
+        if vars(owner).get(name) is replacement:
+            if original is _ABSENT:
                 delattr(owner, name)
             else:
-                setattr(owner, name, before)
-    _installed[:] = [each for each in _installed if each[0] is not row]
+                setattr(owner, name, original)
+    _installed[:] = [entry for entry in _installed if entry[_PATCH_INDEX] is not row]
 
 
 def end_set_up() -> None:

@@ -52,16 +52,19 @@ _thread = _OfThread()
 def add(listener: Listener) -> bool:
     """Call ``listener`` for this thread's events, until ``remove`` or until the program sets another profile function.
     Call this again after a listener has raised. Returns False if a profiler in C runs."""
-    found = _current()
-    if found is not None and not callable(found):
+    profiler = _current()
+    if profiler is not None and not callable(profiler):
         return False
+
     chain = _thread.chain
-    if chain is None or found is not chain.function:
-        earlier = chain
-        chain = _Chain(found)
-        if earlier is not None:
-            chain.listeners, earlier.listeners = earlier.listeners, ()
+    if chain is None or profiler is not chain.function:
+        previous_chain = chain
+        chain = _Chain(profiler)
+        if previous_chain is not None:
+            chain.listeners = previous_chain.listeners
+            previous_chain.listeners = ()
         _thread.chain = chain
+
     if listener not in chain.listeners:
         chain.listeners += (listener,)
     sys.setprofile(chain.function)
@@ -72,9 +75,12 @@ def remove(listener: Listener) -> None:
     chain = _thread.chain
     if chain is None:
         return
-    chain.listeners = tuple(each for each in chain.listeners if each != listener)
+    chain.listeners = tuple(other for other in chain.listeners if other != listener)
     if _current() is chain.function:
-        sys.setprofile(chain.function if chain.listeners else chain.theirs)
+        if chain.listeners:
+            sys.setprofile(chain.function)
+        else:
+            sys.setprofile(chain.theirs)
     if not chain.listeners:
         _thread.chain = None
 
@@ -86,17 +92,18 @@ def is_called(listener: Listener) -> bool:
 
 def is_taken() -> bool:
     """Return whether a profiler in C runs in this thread."""
-    found = sys.getprofile()
-    return found is not None and not callable(found)
+    profiler = sys.getprofile()
+    return profiler is not None and not callable(profiler)
 
 
 def _current() -> Any:
     """Return the profile function, or the one that Python has removed because a listener has raised."""
-    dropped, _thread.dropped = _thread.dropped, None
-    found = sys.getprofile()
-    if found is None and dropped is not None:
-        return dropped.function
-    return found
+    dropped_chain = _thread.dropped
+    _thread.dropped = None
+    profiler = sys.getprofile()
+    if profiler is None and dropped_chain is not None:
+        return dropped_chain.function
+    return profiler
 
 
 untraced(_Chain._on_event.__code__, all_below=True)

@@ -64,13 +64,16 @@ class Tracing:
         self._thread = get_ident()
         if gettrace() is not self._dispatch:
             self._guest = gettrace()
+
         if not _started:
             patches.put(table.TRACERS, sys, "settrace", _set_guest)
             patches.put(table.TRACERS, sys, "gettrace", _get_guest)
         _started.append(self)
+
         for frame in _running_frames():
-            if chosen := running(frame):
-                self.follow(frame, *chosen)
+            if selection := running(frame):
+                on_event, needs_opcodes = selection
+                self.follow(frame, on_event, needs_opcodes)
         self._take_over()
 
     def stop(self) -> None:
@@ -83,6 +86,7 @@ class Tracing:
                 other._guest = self._guest
         if not _started:
             patches.remove(table.TRACERS)
+
         self.leave_all()
         self._running.clear()
         if get_ident() == self._thread and gettrace() in (None, self._dispatch):
@@ -124,28 +128,28 @@ class Tracing:
 
     def follow(self, frame: FrameType, on_event: OnEvent, needs_opcodes: bool) -> None:
         """Give the events of a running frame to ``on_event``, in place of an earlier function."""
-        local = self._wrap(frame)
-        local.on_event = on_event
-        local.needs_opcodes = needs_opcodes
-        local.attach(frame)
+        tracer = self._wrap(frame)
+        tracer.on_event = on_event
+        tracer.needs_opcodes = needs_opcodes
+        tracer.attach(frame)
 
     def handler_of(self, frame: FrameType) -> OnEvent | None:
-        local = self._local_of(frame)
-        return None if local is None else local.on_event
+        tracer = self._local_of(frame)
+        return None if tracer is None else tracer.on_event
 
     def leave(self, frame: FrameType) -> None:
         """Stop following a frame. The guest still gets its events."""
-        local = self._local_of(frame)
-        if local is None:
+        tracer = self._local_of(frame)
+        if tracer is None:
             return
-        local.on_event = None
-        local.needs_opcodes = False
-        frame.f_trace_opcodes = local.had_opcodes
+        tracer.on_event = None
+        tracer.needs_opcodes = False
+        frame.f_trace_opcodes = tracer.had_opcodes
         if self._guest is None:
-            local.theirs = local.ours_before
-        if not self.is_on or local.theirs is None:
+            tracer.theirs = tracer.ours_before
+        if not self.is_on or tracer.theirs is None:
             self._running.pop(id(frame), None)
-            frame.f_trace = local.theirs
+            frame.f_trace = tracer.theirs
 
     def leave_all(self) -> None:
         for frame in _running_frames():
@@ -155,29 +159,31 @@ class Tracing:
         return self.is_on and _started[-1] is self and get_ident() == self._thread
 
     def _local_of(self, frame: FrameType) -> _Local | None:
-        local = frame.f_trace
-        if isinstance(local, _Local) and local.tracing is self:
-            return local
+        tracer = frame.f_trace
+        if isinstance(tracer, _Local) and tracer.tracing is self:
+            return tracer
         return None
 
     def _wrap(self, frame: FrameType) -> _Local:
-        local = self._local_of(frame) or _Local(self, frame)
-        self._running[id(frame)] = local
-        return local
+        tracer = self._local_of(frame) or _Local(self, frame)
+        self._running[id(frame)] = tracer
+        return tracer
 
     def _install(self) -> None:
         self._is_unwinding = False
-        is_needed = not self._is_paused or self._guest is not None
-        settrace(self._dispatch if is_needed else None)
+        if self._is_paused and self._guest is None:
+            settrace(None)
+        else:
+            settrace(self._dispatch)
 
     def _take_over(self) -> None:
         """Put our trace functions in front of those that the guest has given to the running frames."""
         self._may_have_lost_frames = False
         for frame in _running_frames():
-            local = self._running.get(id(frame))
-            if local is not None and local.code is frame.f_code and frame.f_trace is not local:
-                local.theirs = frame.f_trace
-                local.attach(frame)
+            tracer = self._running.get(id(frame))
+            if tracer is not None and tracer.code is frame.f_code and frame.f_trace is not tracer:
+                tracer.theirs = frame.f_trace
+                tracer.attach(frame)
             elif frame.f_trace is not None and not _is_ours(frame.f_trace):
                 self._wrap(frame).attach(frame)
         self._install()
@@ -186,13 +192,13 @@ class Tracing:
         """Make whatever has replaced our trace function the guest."""
         if not self._is_owner():
             return
-        found = gettrace()
-        if found is not self._dispatch and found is not self._guest:
-            self._guest = found
+        installed = gettrace()
+        if installed is not self._dispatch and installed is not self._guest:
+            self._guest = installed
             self._may_have_lost_frames = True
         if self._may_have_lost_frames:
             self._take_over()
-        elif found is not self._dispatch:  # coverage installs itself again at each call
+        elif installed is not self._dispatch:  # coverage installs itself again at each call
             self._install()
 
     def _after_foreign_change(self, frame: FrameType, event: str, argument: object) -> None:
@@ -203,34 +209,39 @@ class Tracing:
         is_wanted = self.only_names is None or frame.f_code.co_name in self.only_names
         if not is_wanted and self._guest is None and not self._may_have_lost_frames:
             return None
-        if (
-            not self.is_on or get_ident() != self._thread
-        ):  # the program has saved this function, or the tracing has moved
+
+        if not self.is_on or get_ident() != self._thread:
+            # the program has saved this function, or the tracing has moved
             settrace(self._guest)
             if self._guest is None:
                 return None
             return self._guest(frame, event, argument)
         if frame.f_globals is _GLOBALS:  # a debugger must not stop in the function that has just attached it
             return None
+
         self._running.pop(id(frame), None)  # of an earlier frame at this address
         if is_wanted and not self._is_paused:
-            if chosen := self._choose(frame):
-                self.follow(frame, *chosen)
+            if selection := self._choose(frame):
+                on_event, needs_opcodes = selection
+                self.follow(frame, on_event, needs_opcodes)
             else:
                 self.leave(frame)  # a generator is called again after each yield
+
         if self._guest is not None:
             self._call_guest(self._guest, frame, argument)
         self._adopt_guest()
         return None  # the frame keeps the trace function that it has now
 
     def _call_guest(self, guest: TraceFunction, frame: FrameType, argument: object) -> None:
-        local = self._local_of(frame)
-        theirs = guest(frame, "call", argument)
-        if theirs is not None or local is not None:
-            local = local or _Local(self, frame)
-            local.theirs = theirs or local.theirs
-            self._running[id(frame)] = local
-            local.attach(frame)
+        tracer = self._local_of(frame)
+        guest_function = guest(frame, "call", argument)
+        if guest_function is not None or tracer is not None:
+            if tracer is None:
+                tracer = _Local(self, frame)
+            if guest_function:
+                tracer.theirs = guest_function
+            self._running[id(frame)] = tracer
+            tracer.attach(frame)
 
 
 class EndsPause:
@@ -251,8 +262,10 @@ class _Local:
         self.tracing = tracing
         self.code = frame.f_code
         self.theirs: TraceFunction | None = frame.f_trace
-        self.ours_before = self.theirs if self.theirs is not None and _is_ours(self.theirs) else None
+        self.ours_before: TraceFunction | None = None
         """What another part of lmres had set. It gets the frame back when no guest needs it."""
+        if self.theirs is not None and _is_ours(self.theirs):
+            self.ours_before = self.theirs
         self.had_opcodes = frame.f_trace_opcodes
         self.on_event: OnEvent | None = None
         self.needs_opcodes = False
@@ -272,17 +285,21 @@ class _Local:
                 tracing._running.pop(id(frame), None)
                 tracing._is_unwinding = True
                 raise
+
         if tracing._guest is None:  # a tool that has detached may have left its function behind
             self.theirs = self.ours_before
         if self.theirs is None or (event == "opcode" and not self.had_opcodes):
             return None  # the frame keeps the trace function that it has now
-        following = self.theirs(frame, event, argument)
+        next_function = self.theirs(frame, event, argument)
         if not tracing.is_on:
-            return following
-        self.theirs = following or self.theirs
+            return next_function
+
+        if next_function:
+            self.theirs = next_function
         if not (self.needs_opcodes and frame.f_trace_opcodes):  # since Python 3.13, pdb switches them on and off
             self.had_opcodes = frame.f_trace_opcodes
-        tracing._may_have_lost_frames |= frame.f_trace is not self and frame.f_trace is not self.theirs
+        if frame.f_trace is not self and frame.f_trace is not self.theirs:
+            tracing._may_have_lost_frames = True
         if self.on_event is not None or frame.f_trace is not None:
             self.attach(frame)
         tracing._adopt_guest()
@@ -294,13 +311,13 @@ def _is_ours(function: TraceFunction) -> bool:
 
 
 def _running_frames() -> list[FrameType]:
-    found = []
+    frames = []
     frame = sys._getframe().f_back
     while frame is not None:
         if frame.f_globals is not _GLOBALS:
-            found.append(frame)
+            frames.append(frame)
         frame = frame.f_back
-    return found
+    return frames
 
 
 def _set_guest(function: TraceFunction | None, /) -> None:
@@ -319,13 +336,13 @@ def _set_guest(function: TraceFunction | None, /) -> None:
 
 def _get_guest() -> TraceFunction | None:
     """``sys.gettrace`` while lmres traces."""
-    found = gettrace()
+    trace_function = gettrace()
     for tracing in reversed(_started):
-        if found is tracing._dispatch:
-            found = tracing._guest
-    return found
+        if trace_function is tracing._dispatch:
+            trace_function = tracing._guest
+    return trace_function
 
 
 _GLOBALS = globals()
-for _traced in (Tracing._on_call, Tracing._after_foreign_change, _Local.__call__, _set_guest):
-    untraced(_traced.__code__, all_below=True)
+for _callback in (Tracing._on_call, Tracing._after_foreign_change, _Local.__call__, _set_guest):
+    untraced(_callback.__code__, all_below=True)

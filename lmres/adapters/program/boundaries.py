@@ -20,8 +20,8 @@ STEPLESS = (
     " cannot be counted. Use a torch.optim optimizer, or let the program save checkpoints"
 )
 CROSSED = (
-    "every backward uses a forward from before the last optimizer step, and a graph cannot be captured. Repeat the"
-    " forward after that step, or let the program save checkpoints"
+    "every backward uses a forward from before the last optimizer step, and an autograd graph cannot be saved in a"
+    " snapshot. Repeat the forward after that step, or let the program save checkpoints"
 )
 
 
@@ -49,11 +49,15 @@ class Boundaries:
         self._was_crossed = False
 
     def note_step(self, optimizer: int, *, had_forward: bool) -> None:
-        self._stepped = {optimizer} if had_forward else self._stepped | {optimizer}
+        if had_forward:
+            self._stepped = {optimizer}
+        else:
+            self._stepped = self._stepped | {optimizer}
 
     def may_be_crossed(self, optimizers: int) -> bool:
         """Return whether a backward may reach behind the newest boundary. None does if all optimizers have stepped."""
-        return self._was_crossed or not 0 < optimizers <= len(self._stepped)
+        have_all_stepped = 0 < optimizers <= len(self._stepped)
+        return self._was_crossed or not have_all_stepped
 
     def count_stepless(self) -> int:
         """Count a backward before the first optimizer step. Return how many there have been."""
@@ -65,25 +69,34 @@ class Boundaries:
         if self._past and self._past[-1].captured is not None:
             self._discarded = 0  # no backward has reached behind the last snapshot
         self.number += 1
-        self._skipped = self._skipped + 1 if after in self._unfit else 0
+
+        if after in self._unfit:
+            self._skipped += 1
+        else:
+            self._skipped = 0
         if self._skipped >= PATIENCE:
             self._unfit.clear()  # try again: the program may have changed its pattern
-        captures = may_capture and after not in self._unfit and step != self._step
-        if captures:
+
+        should_capture = may_capture and after not in self._unfit and step != self._step
+        captured_step = None
+        if should_capture:
             self._step = step
-        self._past.append(_Past(after=after, captured=step if captures else None))
-        return captures
+            captured_step = step
+        self._past.append(_Past(after=after, captured=captured_step))
+        return should_capture
 
     def used(self, born: int, gradient: object = None) -> None:
         """A hook, in any thread: a backward uses a forward that ran when ``born`` was the newest boundary."""
-        behind = list(self._past)[born - self.number :] if born < self.number else []
-        for past in behind:
+        num_crossed = self.number - born
+        if num_crossed <= 0:
+            return
+        for boundary in list(self._past)[-num_crossed:]:
             self._was_crossed = True
-            self._unfit.add(past.after)
-            if past.captured is not None:
+            self._unfit.add(boundary.after)
+            if boundary.captured is not None:
                 self._discarded += 1
-                self._void.append(past.captured)
-                past.captured = None
+                self._void.append(boundary.captured)
+                boundary.captured = None
                 self._step = -1
 
     @property
@@ -92,5 +105,5 @@ class Boundaries:
 
     def take_void(self) -> list[int]:
         """Return the captured steps that turned out not to be restorable since the last call."""
-        found, self._void = self._void, []
-        return found
+        steps, self._void = self._void, []
+        return steps

@@ -52,13 +52,15 @@ SETUP_DEPTH = "frames that run only setup loops"
 """Keys of ``learned``."""
 BLIND_STEPS = 3
 BLIND = (
-    "optimizer steps ran without a visible forward of a module. The program calls no module, or calls it inside a"
+    "optimizer steps ran without a detectable forward pass. The program calls no nn.Module, or calls it inside a"
     " compiled or transformed function. Call or compile the module itself, or let the program save checkpoints"
 )
 SEVERAL_THREADS = (
     "the training is spread over several threads, whose positions cannot be restored together. Run the whole training"
     " loop in one thread, or let the program save checkpoints"
 )
+_LOOP_INSPECTION_FAILED = "failed to inspect the training loop"
+_NO_OPTIMIZER = -1
 ASIDE = 1 << 30  # more than any depth of calls
 Arguments = tuple[Sequence[object], Mapping[str, object]]
 """The positional and the named arguments of a forward."""
@@ -257,15 +259,20 @@ class ProgramEngine(ReleasedEngine):
         if device_waits.is_in_backward():  # activation checkpointing repeats forwards in autograd's thread
             return
         has_begun = self.loops.has_begun or self.phase == "seek" or self.steps > 1
-        if self.inside >= ASIDE or (has_begun and (training_thread.is_main() or builds_optimizer)):
+        if self.inside >= ASIDE:
             return
+        if has_begun and (training_thread.is_main() or builds_optimizer):
+            return
+
         is_main = threading.current_thread() is threading.main_thread()
-        if not (builds_optimizer or (is_main and not has_begun) or _names_backward(sys._getframe())):
+        is_training = builds_optimizer or (is_main and not has_begun) or _names_backward(sys._getframe())
+        if not is_training:
             return
         if not has_begun:
             if not self.inside:
                 training_thread.claim()
             return
+
         self.refused = SEVERAL_THREADS  # the training thread acts on it after its next step
         if all(thread.ident != training_thread.ident for thread in threading.enumerate()):
             training_thread.claim()
@@ -293,10 +300,10 @@ class ProgramEngine(ReleasedEngine):
 
     def is_lost(self, path: str) -> bool:
         try:
-            written = os.stat(path).st_mtime  # noqa: PTH116
+            modified_s = os.stat(path).st_mtime  # noqa: PTH116
         except OSError:
             return False
-        return any(captured < written < began for captured, began in self.lost_times)
+        return any(snapshot_s < modified_s < restart_s for snapshot_s, restart_s in self.lost_times)
 
     def protect_with(self, checkpointer: Protection) -> None:
         self.checkpointer = checkpointer
@@ -320,13 +327,13 @@ class ProgramEngine(ReleasedEngine):
 
     def go_on(self, step: int, stepped: Sequence[int] = ()) -> None:
         """Let the program train from this step on. ``stepped``: the optimizers that have made it, by their numbers."""
-        is_judged = self.resumer is not None  # after the next step, which needs protection until then
+        needs_verification = self.resumer is not None  # after the next step, which needs protection until then
         self.phase = "live"
         self.resumer = None
         self.steps = step
         self.rounds.start_at(step, stepped)
         self.loops.setup.remember_variables(sys._getframe())
-        if not is_judged:
+        if not needs_verification:
             self._give_up_if_refused()
         elif self.checkpointer is not None:
             self.loops.watch_end()
@@ -345,20 +352,22 @@ class ProgramEngine(ReleasedEngine):
             return
         if self.ending is not None:
             self.ending.at_forward(sys._getframe(1))
+
         roots = self.objects.roots
-        is_new = module not in roots and not roots.contain(module)
-        if is_new or module in roots:
+        is_new_root = module not in roots and not roots.contain(module)
+        if is_new_root or module in roots:
             roots.use(module, self.steps)
-        if is_new and self.checkpointer is not None:
+        if is_new_root and self.checkpointer is not None:
             for parameter in module.parameters():
                 device_waits.note_device(parameter.device)
             self.checkpointer.forget()
+
         if not self.rounds.has_forward:
             self._first_forward(sys._getframe(1), arguments)
         if self.checkpointer is not None:
             self.checkpointer.at_work()
         if self.skips and self.phase == "live":
-            self.tried("its buffers cannot be kept", self.skips.at_forward, self.steps)
+            self.tried("failed to back up the module buffers for a skipped step", self.skips.at_forward, self.steps)
 
     def backward(self, tensors: Sequence[torch.Tensor], *, is_of_loss: bool) -> None:
         """Handle the start of a backward from these tensors. ``is_of_loss``: it adds to the gradients."""
@@ -369,7 +378,7 @@ class ProgramEngine(ReleasedEngine):
             self.checkpointer.at_backward(tensors, is_of_loss=is_of_loss)
 
     def _first_forward(self, frame: FrameType, arguments: Arguments) -> None:
-        is_in_loop = bool(self.tried("its loops cannot be inspected", self.loops.at_forward, frame))
+        is_in_loop = bool(self.tried(_LOOP_INSPECTION_FAILED, self.loops.at_forward, frame))
         if self.resumer is not None:
             self.resumer.at_forward(frame, arguments, is_in_loop=is_in_loop)
             if self.resumer is not None:
@@ -377,6 +386,7 @@ class ProgramEngine(ReleasedEngine):
         elif self.phase == "setup":
             self.go_on(self.steps)
             self._tell_replica(frame, arguments)
+
         self.rounds.has_forward = is_in_loop or self.rounds.stepped_by is not None  # else it may be one of the set-up
         if is_in_loop and self.rounds.attempts == 1:
             self.loops.excuse_set_up_step()
@@ -387,19 +397,23 @@ class ProgramEngine(ReleasedEngine):
 
     def _boundary(self, frame: FrameType, arguments: Arguments | None = None) -> None:
         """``arguments``: those of the forward that begins, None at the head of the loop."""
-        after, self.rounds.stepped_by = self.rounds.stepped_by, None
-        if after is None:
+        optimizer_number = self.rounds.stepped_by
+        self.rounds.stepped_by = None
+        if optimizer_number is None:
             return
         self._tell_replica(frame, arguments)
         if self.checkpointer is None:
             return
+
         # A new process can be brought to a head. It gets the snapshot at a forward only if it cannot be.
         may_capture = arguments is None or bool(self.loops.problem) or self.checkpointer.is_at_forwards
-        is_fit = self.boundaries.begin(self.steps, after, may_capture=may_capture)
+        should_capture = self.boundaries.begin(self.steps, optimizer_number, may_capture=may_capture)
         if self.boundaries.hopeless:
             self.give_up(CROSSED)
+        elif should_capture:
+            self.checkpointer.at_boundary(self.steps, (frame, arguments))
         else:
-            self.checkpointer.at_boundary(self.steps, (frame, arguments) if is_fit else None)
+            self.checkpointer.at_boundary(self.steps, None)
 
     def _left_loop(self, frame: FrameType, found: Exit) -> None:
         if self.ending is not None and self.is_protected:
@@ -416,8 +430,9 @@ class ProgramEngine(ReleasedEngine):
         if graphs.is_recording() and graphs.with_replays(functools.partial(self.attempted, optimizer)):
             self.refuse("an optimizer step is part of a CUDA graph, where the state cannot be captured")
             return
+
         self.rounds.attempts += 1
-        is_in_loop = self.tried("its loops cannot be inspected", self._locate_step, sys._getframe(1))
+        is_in_loop = self.tried(_LOOP_INSPECTION_FAILED, self._locate_step, sys._getframe(1))
         if self.resumer is not None:
             if is_in_loop:
                 self.rounds.add(id(optimizer))
@@ -425,23 +440,33 @@ class ProgramEngine(ReleasedEngine):
             if self.ours.on_change is None:  # no round runs, so the set-up steps without a training forward
                 self.rounds.evaluation_counts = True
             return
-        had_forward, self.rounds.has_forward = self.rounds.has_forward, False
-        self.rounds.stepped_by = -1 if optimizer is None else self.objects.optimizers.use(optimizer, self.steps)
+
+        had_forward = self.rounds.has_forward
+        self.rounds.has_forward = False
+        if optimizer is None:
+            self.rounds.stepped_by = _NO_OPTIMIZER
+        else:
+            self.rounds.stepped_by = self.objects.optimizers.use(optimizer, self.steps)
         self.boundaries.note_step(self.rounds.stepped_by, had_forward=had_forward)
-        is_new = self.rounds.add(self.rounds.stepped_by)
-        self.steps = self.rounds.count if is_new else self.steps
+        is_new_step = self.rounds.add(self.rounds.stepped_by)
+        if is_new_step:
+            self.steps = self.rounds.count
+
         if self.skips:
-            self.tried("its buffers cannot be put back", self.skips.stepped, self.steps)
+            self.tried("failed to restore the module buffers after a skipped step", self.skips.stepped, self.steps)
         if self.checkpointer is not None and self.phase == "live":
-            self.checkpointer.updated(optimizer, is_new=is_new)
-        if is_new:
-            self.rounds.evaluation_counts |= self.phase == "setup" or not had_forward
+            self.checkpointer.updated(optimizer, is_new=is_new_step)
+
+        if is_new_step:
+            if self.phase == "setup" or not had_forward:
+                self.rounds.evaluation_counts = True
             if self.phase == "setup" and self.checkpointer is not None and self.steps >= BLIND_STEPS:
                 self.give_up(f"{self.steps} {BLIND}")
             if self.checkpointer is not None and self.phase == "live":
-                self.tried(f"step {self.steps} cannot be recorded", self.checkpointer.stepped, self.steps)
+                self.tried(f"failed to record step {self.steps}", self.checkpointer.stepped, self.steps)
                 self._give_up_if_refused()
             self._on_step(self.steps)
+
         if self.replica is not None or (self.checkpointer is not None and self.checkpointer.wants_head(self.steps)):
             self.stop_at_head()
         self.loops.end.renew()
@@ -451,13 +476,17 @@ class ProgramEngine(ReleasedEngine):
         loops = self.loops
         if self.phase != "seek":
             loops.check_setup_loops(frame, is_at_step=True)
-        is_in_loop = loops.at_step(frame, self.is_protected and self.resumer is None)
-        is_first = self.steps == self.started_at and self.is_protected and not self.is_followed
-        if is_first and would_handle_errors(frame):
+        should_watch_exit = self.is_protected and self.resumer is None
+        is_in_loop = loops.at_step(frame, should_watch_exit)
+
+        is_first_step = self.steps == self.started_at and self.is_protected and not self.is_followed
+        if is_first_step and would_handle_errors(frame):
             peer_errors.delay_next()
         if not self.resume_step and loops.end.is_watching:
             self.learned.setdefault(ROUND_BEGAN, self.steps)
-        if (loops.is_driven_from_outside or not loops.has_begun) and self.steps and not training_thread.is_main():
+
+        is_loop_elsewhere = loops.is_driven_from_outside or not loops.has_begun
+        if is_loop_elsewhere and self.steps and not training_thread.is_main():
             self.refused = SEVERAL_THREADS
         return is_in_loop
 
@@ -467,10 +496,14 @@ class ProgramEngine(ReleasedEngine):
             return False
         if optimizer is None and self.phase != "live":  # a framework builds its state
             return False
+
         stepped = self.rounds.stepped
-        optimizer = optimizer or (self._counted and self._counted())
-        is_new = optimizer is None or not stepped or self.objects.optimizers.use(optimizer, self.steps) in stepped
-        return self.steps + is_new in self.skips
+        if not optimizer:
+            optimizer = self._counted() if self._counted is not None else None
+        step = self.steps
+        if optimizer is None or not stepped or self.objects.optimizers.use(optimizer, self.steps) in stepped:
+            step += 1
+        return step in self.skips
 
     def stop_at_head(self) -> None:
         """Let the boundary after the last step be at the head of the loop, if it is still to come."""
@@ -480,7 +513,11 @@ class ProgramEngine(ReleasedEngine):
     def before_step(
         self, optimizer: torch.optim.Optimizer | None = None, *, counted: torch.optim.Optimizer | None = None
     ) -> None:
-        self._counted = weakref.ref(counted) if counted is not None and self.skips else None
+        if counted is not None and self.skips:
+            self._counted = weakref.ref(counted)
+        else:
+            self._counted = None
+
         if self.replica is not None and self.phase == "live":
             self.replica.before_change(optimizer)
         if self.checkpointer is not None and not graphs.is_recording():
@@ -503,12 +540,13 @@ class ProgramEngine(ReleasedEngine):
             return None
 
     def as_program(self, call: Callable[..., _R], *args: object, **kwargs: object) -> _R:
-        outer, self.inside = self.inside, 0
+        saved_depth = self.inside
+        self.inside = 0
         self.ours.changed()
         try:
             return call(*args, **kwargs)
         finally:
-            self.inside = outer
+            self.inside = saved_depth
             self.ours.changed()
 
     def step_aside(self) -> None:
@@ -549,4 +587,4 @@ class ProgramEngine(ReleasedEngine):
 
 
 def _names_backward(frame: FrameType) -> bool:
-    return any("backward" in name for each in stack(frame) for name in each.f_code.co_names)
+    return any("backward" in name for caller in stack(frame) for name in caller.f_code.co_names)

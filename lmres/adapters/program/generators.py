@@ -27,10 +27,10 @@ States: TypeAlias = dict[str, tuple[object, Callable[[], object]]]
 
 def states(named: Mapping[str, Any]) -> States:
     """Return the states of the process's generators, and of those in the program's variables (``named``, by path)."""
-    found: States = {}
+    rng_states: States = {}
 
-    def add(name: str, state: object, put_back: Callable[[Any], object]) -> None:
-        found[name] = state, lambda: put_back(state)
+    def add(name: str, state: object, set_state: Callable[[Any], object]) -> None:
+        rng_states[name] = state, lambda: set_state(state)
 
     add("torch", torch.default_generator.get_state(), torch.default_generator.set_state)
     add("python", random.getstate(), random.setstate)
@@ -40,6 +40,7 @@ def states(named: Mapping[str, Any]) -> States:
     numpy = sys.modules.get("numpy")
     if numpy is not None:
         add("numpy", numpy.random.get_state(), numpy.random.set_state)
+
     for path, generator in named.items():
         if hasattr(generator, "get_state"):  # of torch, or a ``RandomState`` of NumPy
             add(path, generator.get_state(), generator.set_state)
@@ -47,7 +48,7 @@ def states(named: Mapping[str, Any]) -> States:
             add(path, generator.getstate(), generator.setstate)
         else:
             add(path, state_of(generator), functools.partial(set_state_of, generator))
-    return found
+    return rng_states
 
 
 def digests(found: States) -> dict[str, str]:
@@ -66,13 +67,20 @@ def _origin(state: Any) -> object:
     if torch.is_tensor(state):
         return state[:8].clone()
     if type(state) is tuple and len(state) in (3, 5):  # of ``random``, of NumPy
-        words = state[1] if len(state) == 3 else (*state[1].tolist(), state[2])
+        if len(state) == 3:
+            _, words, _ = state
+        else:
+            _, keys, position, _, _ = state
+            words = (*keys.tolist(), position)
         twister = random.Random()
         twister.setstate((3, tuple(words), None))
         if words[-1] == len(words) - 1:  # no number was drawn yet
             twister.getrandbits(32)
-        return twister.getstate()[1][:-1]
-    return re.findall(r"""inc['"]\W+(\d+)""", repr(state)) or state
+        _, words, _ = twister.getstate()
+        return words[:-1]
+
+    pcg_increments = re.findall(r"""inc['"]\W+(\d+)""", repr(state))
+    return pcg_increments or state
 
 
 def began_alike(name: str, mine: Mapping[str, str], others: Mapping[str, str]) -> bool:
@@ -80,18 +88,22 @@ def began_alike(name: str, mine: Mapping[str, str], others: Mapping[str, str]) -
     loop's beginning. They may use different devices, so those count together."""
     if not name.startswith(_CUDA):
         return mine.get(name) == others.get(name)
-    here, there = ({text for key, text in each.items() if key.startswith(_CUDA)} for each in (mine, others))
-    return here == there
+    return _cuda_digests(mine) == _cuda_digests(others)
+
+
+def _cuda_digests(digest_by_name: Mapping[str, str]) -> set[str]:
+    return {digest for name, digest in digest_by_name.items() if name.startswith(_CUDA)}
 
 
 def kept_by_rank(mine: Mapping[str, str], donors: Mapping[str, str]) -> list[Callable[[], object]]:
     """Return what sets those generators of the process to their present state that the two ranks have seeded
     differently. The arguments are as for ``began_alike``."""
-    return [again for name, (_, again) in states({}).items() if not began_alike(name, mine, donors)]
+    return [restore for name, (_, restore) in states({}).items() if not began_alike(name, mine, donors)]
 
 
 def _digest(state: Any) -> str:
     if torch.is_tensor(state):
         return xxhash.xxh3_64_hexdigest(as_bytes(state))
     parts = state if isinstance(state, tuple) else (state,)
-    return xxhash.xxh3_64_hexdigest(repr([p.tobytes() if hasattr(p, "tobytes") else p for p in parts]).encode())
+    plain_parts = [part.tobytes() if hasattr(part, "tobytes") else part for part in parts]
+    return xxhash.xxh3_64_hexdigest(repr(plain_parts).encode())

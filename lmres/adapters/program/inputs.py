@@ -70,11 +70,13 @@ class SetupInputs:
         self.is_watched = True
         self._is_recording = True
         self._environment = dict(os.environ)
-        for position, word in enumerate(sys.argv[1:], 1):
-            self._arguments[f"{ARGUMENT}{position}"] = word.partition("=")[2] or word
-        recording = _RecordingOpen(builtins.open, self._note_open)
+        for position, argument in enumerate(sys.argv[1:], 1):
+            _, _, option_value = argument.partition("=")
+            self._arguments[f"{ARGUMENT}{position}"] = option_value or argument
+
+        recording_open = _RecordingOpen(builtins.open, self._note_open)
         for owner in (builtins, io):
-            patches.put(table.SETUP_READS, owner, "open", recording)
+            patches.put(table.SETUP_READS, owner, "open", recording_open)
 
     def stop(self) -> None:
         self._is_recording = False
@@ -88,15 +90,15 @@ class SetupInputs:
 
     def file_digests(self) -> dict[str, str]:
         """Return a digest of each recorded file, by its path."""
-        others = [path for path in self.paths if not path.endswith(CONFIG_SUFFIXES)]
-        return digests_of_files([*self._configurations(), *others[:MAX_FILES]])
+        other_paths = [path for path in self.paths if not path.endswith(CONFIG_SUFFIXES)]
+        return digests_of_files([*self._configurations(), *other_paths[:MAX_FILES]])
 
     def variables(self, known: Iterable[str] = ()) -> dict[str, str]:
         """Return the environment variables that the program's modules or configuration files name, and the ``known``
         ones. The process's arguments are included, because a wrapper script may have computed them."""
-        found = named_variables([*self.sources(), *self._configurations()], self._environment)
-        found |= {name: self._environment[name] for name in known if name in self._environment}
-        return found | self._arguments
+        values = named_variables([*self.sources(), *self._configurations()], self._environment)
+        values |= {name: self._environment[name] for name in known if name in self._environment}
+        return values | self._arguments
 
     def sources(self) -> list[str]:
         """Return the files of the program's own modules, in the order of their import."""
@@ -116,7 +118,9 @@ class SetupInputs:
             path = os.path.abspath(os.fsdecode(file))  # noqa: PTH100
         except OSError:  # the working directory is gone
             return
-        if mode.strip("rbt"):
+
+        is_writable = bool(mode.strip("rbt"))
+        if is_writable:
             self._written.add(path)
             self.paths.pop(path, None)
         elif path not in self._written and _may_be_input(path):
@@ -125,7 +129,8 @@ class SetupInputs:
 
 def _may_be_input(path: str) -> bool:
     """Return False for source code, and for files of the system, of installed packages, of tools and of lmres."""
-    if path.startswith((*_SYSTEM_FOLDERS, os.environ.get("LMRES_STATE_DIR") or "\0")):
+    state_dir = os.environ.get("LMRES_STATE_DIR")
+    if path.startswith(_SYSTEM_FOLDERS) or (state_dir and path.startswith(state_dir)):
         return False
     if path.endswith((".py", ".pyc")) or path.startswith(os.path.expanduser("~/.")):  # noqa: PTH111
         return False

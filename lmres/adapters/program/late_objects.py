@@ -26,17 +26,19 @@ class LateObjects:
 
     def labels(self, walked: Walk) -> set[str]:
         """Return the qualified names of the classes and functions of these objects."""
-        found = set()
+        labels = set()
         for node, value in zip(walked.graph, walked.objects, strict=True):
-            if node.first is None and node.label.endswith(_WRITERS):
-                found.add(node.label)
-            if node.first is not None or node.kind not in (Kind.OBJECT, Kind.TUPLE):
+            if node.first is not None:
+                continue
+            if node.label.endswith(_WRITERS):
+                labels.add(node.label)
+            if node.kind not in (Kind.OBJECT, Kind.TUPLE):
                 continue
             if node.label not in self._verdicts:
                 self._verdicts[node.label] = self._needs_its_iteration(node, value)
             if self._verdicts[node.label]:
-                found.add(node.label)
-        return found
+                labels.add(node.label)
+        return labels
 
     def _needs_its_iteration(self, node: GraphNode, value: object) -> bool:
         module, _, name = node.label.partition(":")
@@ -53,5 +55,5 @@ def can_be_built(node: GraphNode, libraries: Collection[str]) -> bool:
     """Return whether this process has what it needs to build a captured object. ``libraries``: as in ``names``."""
     if node.data == views.NAMED:
         return names.find_callable(node.label, libraries) is not MISSING
-    kind = names.find_class(node.label)
-    return node.kind in (Kind.OBJECT, Kind.TUPLE) and kind is not MISSING and not hasattr(kind, "__del__")
+    cls = names.find_class(node.label)
+    return node.kind in (Kind.OBJECT, Kind.TUPLE) and cls is not MISSING and not hasattr(cls, "__del__")

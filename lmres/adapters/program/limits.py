@@ -29,7 +29,7 @@ class TookTooLong(LmresError):
     """Internal code has used up its time."""
 
     def __init__(self, seconds: float) -> None:
-        super().__init__(f"lmres's own work in a step did not finish within {seconds:g} s")
+        super().__init__(f"an internal lmres operation in a training step did not finish within {seconds:g} s")
         self.seconds = seconds
 
 
@@ -67,8 +67,8 @@ class Limits:
         self._depth -= 1
 
     def _count(self) -> None:
-        pause = threading.Event()
-        while not pause.wait(TICK_S):
+        timer = threading.Event()
+        while not timer.wait(TICK_S):
             if self._depth and training_thread.is_main():  # Python runs signal handlers only there
                 self._ticks += 1
                 if self._ticks > SILENT_TICKS and not self._is_tick_pending:

@@ -51,8 +51,8 @@ class ForwardPatch:
 
     def __init__(self, engine: ProgramEngine) -> None:
         original = torch.nn.Module.__call__
-        transformed = torch._C._functorch.peek_interpreter_stack
-        traced = torch._C._get_tracing_state
+        active_transform = torch._C._functorch.peek_interpreter_stack
+        jit_tracing_state = torch._C._get_tracing_state
         self._engine = engine
         self._within = False
         self._outer: _OuterCall | None = None
@@ -66,17 +66,19 @@ class ForwardPatch:
         def __call__(self: torch.nn.Module, *args: object, **kwargs: object) -> object:
             if is_compiling() or (engine.inside and patch._outer is None):
                 return original(self, *args, **kwargs)
-            if transformed() is not None or not patch._is_outermost(self):
+            if active_transform() is not None or not patch._is_outermost(self):
                 return original(self, *args, **kwargs)
-            enclosing, patch._outer = patch._outer, None
+
+            enclosing_call = patch._outer
+            patch._outer = None
             try:
-                if traced() is None:
+                if jit_tracing_state() is None:
                     patch._enter(self, args, kwargs)
                 with engine.ours:
                     result = original(self, *args, **kwargs)
                 patch._leave(self, result)
             finally:
-                patch._outer = enclosing
+                patch._outer = enclosing_call
             return result
 
     def _is_outermost(self, module: torch.nn.Module) -> bool:
@@ -84,36 +86,42 @@ class ForwardPatch:
         engine = self._engine
         outer = self._outer
         if not training_thread.is_current():
-            is_settled = engine.refused or (engine.loops.has_begun and training_thread.is_main())
-            if not is_settled and torch.is_grad_enabled() and self._is_optimized(module):
+            is_thread_decided = engine.refused or (engine.loops.has_begun and training_thread.is_main())
+            if not is_thread_decided and torch.is_grad_enabled() and self._is_optimized(module):
                 engine.meet_thread()
             return engine.outside()
         if not engine.inside:
             return True
         if outer is None or engine.inside >= ASIDE or torch._C._current_graph_task_id() != -1:
             return False
+
         if outer.parts is None:
-            outer.parts = self._parts[id(outer.module)] = frozenset(map(id, outer.module.modules()))
+            outer.parts = frozenset(map(id, outer.module.modules()))
+            self._parts[id(outer.module)] = outer.parts
             weakref.finalize(outer.module, self._parts.pop, id(outer.module), None)
-        if id(module) in outer.parts or not (module in engine.roots or self._is_optimized(module)):
+        if id(module) in outer.parts:
+            return False
+        if module not in engine.roots and not self._is_optimized(module):
             return False
         outer.has_called_model = True
         return True
 
     def _is_optimized(self, module: torch.nn.Module) -> bool:
         """Return whether a module has trainable parameters that an optimizer holds, itself or as master copies."""
-        trained = {id(each) for each in module.parameters() if _is_trained(each)}
-        if not trained or not self._engine.roots:
-            return bool(trained)
-        return not trained.isdisjoint(map(id, self._engine.objects.parameters(())))
+        trainable_ids = {id(parameter) for parameter in module.parameters() if _is_trained(parameter)}
+        if not trainable_ids:
+            return False
+        if not self._engine.roots:
+            return True
+        return not trainable_ids.isdisjoint(map(id, self._engine.objects.parameters(())))
 
     def _enter(self, module: torch.nn.Module, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
         if self._engine.inside:
             self._engine.as_program(self.begin, module, args, kwargs)
         else:
             self.begin(module, args, kwargs)
-        may_matter = torch.is_grad_enabled() or self._engine.resumer is not None
-        if may_matter and not self._within and module not in self._self_contained:
+        should_track = torch.is_grad_enabled() or self._engine.resumer is not None
+        if should_track and not self._within and module not in self._self_contained:
             self._outer = _OuterCall(module, self._parts.get(id(module)))
 
     def _leave(self, module: torch.nn.Module, result: object) -> None:
@@ -129,29 +137,33 @@ class ForwardPatch:
         if self._within or not torch.is_grad_enabled():
             return
         # The wrapper of a training model may itself be in evaluation mode.
-        counts = module.training or self._engine.rounds.evaluation_counts
-        trains = counts or any(part.training for part in module.children())
-        if trains and (module._modules or module._parameters) and any(map(_is_trained, module.parameters())):
+        is_training = (
+            module.training
+            or self._engine.rounds.evaluation_counts
+            or any(child.training for child in module.children())
+        )
+        if is_training and (module._modules or module._parameters) and any(map(_is_trained, module.parameters())):
             self._engine.forward(module, (args, kwargs))
 
     def end(self, module: torch.nn.Module, result: object) -> None:
         """Watch which backward uses this forward. With one optimizer no graph is used after the step."""
         if len(self._engine.objects.optimizers) != 1 and torch.is_grad_enabled():
-            use = functools.partial(self._engine.boundaries.used, self._engine.boundaries.number)
+            backward_hook = functools.partial(self._engine.boundaries.used, self._engine.boundaries.number)
             for tensor in _tensors(result):
                 if tensor.grad_fn is not None:
-                    tensor.register_hook(use)
+                    tensor.register_hook(backward_hook)
 
     def skipped(self, module: torch.nn.Module) -> None:
         """Do nothing: no forward is skipped."""
 
     def within(self, method: Callable[..., _R], *args: object, **kwargs: object) -> _R:
         """Run code of the program that belongs to the current forward: forwards inside it are not boundaries."""
-        outer, self._within = self._within, True
+        was_within = self._within
+        self._within = True
         try:
             return method(*args, **kwargs)
         finally:
-            self._within = outer
+            self._within = was_within
 
 
 def _is_trained(parameter: torch.Tensor) -> bool:
@@ -160,7 +172,10 @@ def _is_trained(parameter: torch.Tensor) -> bool:
 
 
 def _tensors(output: object) -> Iterator[torch.Tensor]:
-    for leaf in [output] if torch.is_tensor(output) else pytree.tree_leaves(output):
+    if torch.is_tensor(output):
+        yield output
+        return
+    for leaf in pytree.tree_leaves(output):
         if torch.is_tensor(leaf):
             yield leaf
         else:  # an object of the program, such as a dataclass
@@ -182,62 +197,64 @@ class _InnerStep:
 
 def patch_steps(engine: ProgramEngine) -> None:
     objects = engine.objects
-    inner = _InnerStep()
+    step_state = _InnerStep()
 
-    def built(registry: WeakRegistry, made: Optimizer | LRScheduler) -> None:
-        number = registry.use(made, engine.steps)
+    def register(registry: WeakRegistry, instance: Optimizer | LRScheduler) -> None:
+        number = registry.use(instance, engine.steps)
         if engine.phase == "setup":
-            registry.built[number] = settings_of(made)
+            registry.built[number] = settings_of(instance)
             if registry.first_seed is None:
                 registry.first_seed = torch.default_generator.initial_seed()
 
-    def scaler_built(made: torch.amp.GradScaler) -> None:
-        objects.scalers.use(made, engine.steps)
-        if made.is_enabled() and not patches.is_installed(table.SKIPPED_STEPS):
+    def on_scaler_created(scaler: torch.amp.GradScaler) -> None:
+        objects.scalers.use(scaler, engine.steps)
+        if scaler.is_enabled() and not patches.is_installed(table.SKIPPED_STEPS):
             patches.wrap(table.SKIPPED_STEPS, torch.amp.GradScaler, "step", functools.partial(_scaled_step, engine))
 
-    def optimizer_built(made: Optimizer) -> None:
+    def on_optimizer_created(optimizer: Optimizer) -> None:
         if not training_thread.is_current():
             engine.meet_thread(builds_optimizer=True)
-        built(objects.optimizers, made)
-        engine.loops.setup.note_optimizer(made, has_trained=engine.loops.has_begun)
-        if not type(made).__module__.startswith("torch.optim."):
-            for kind in set(type(made).__mro__[1:]) - bases:
-                bases.add(kind)
-                if "step" in vars(kind) and not hasattr(vars(kind)["step"], "hooked"):
-                    patches.wrap(table.INHERITED_STEPS, kind, "step", counted)
+        register(objects.optimizers, optimizer)
+        engine.loops.setup.note_optimizer(optimizer, has_trained=engine.loops.has_begun)
 
-    def before_first_in_graph() -> None:
-        if engine.outside() and not inner.is_compiled:
+        if not type(optimizer).__module__.startswith("torch.optim."):
+            for base in set(type(optimizer).__mro__[1:]) - seen_bases:
+                seen_bases.add(base)
+                if "step" in vars(base) and not hasattr(vars(base)["step"], "hooked"):
+                    patches.wrap(table.INHERITED_STEPS, base, "step", wrap_step)
+
+    def before_first_compiled_step() -> None:
+        if engine.outside() and not step_state.is_compiled:
             engine.before_step()
 
-    def stepped_in_graph(optimizer: Optimizer) -> None:
+    def after_compiled_step(optimizer: Optimizer) -> None:
         if engine.outside():
-            inner.is_compiled = True
+            step_state.is_compiled = True
             engine.attempted(optimizer)
         else:
-            inner.optimizer = optimizer
+            step_state.optimizer = optimizer
 
-    def parameter_built(*_: object) -> None:
+    def on_parameter_created(*_: object) -> None:
         if not is_compiling():
             engine.loops.setup.note_parameter()
 
-    register_module_parameter_registration_hook(parameter_built)
-    bases: set[type] = {torch.optim.Optimizer}
-    counted = functools.partial(_step, engine, inner)
-    around_steps(counted)
-    compiled_steps.preparers.append(before_first_in_graph)
-    compiled_steps.listeners.append(stepped_in_graph)
-    _count_backwards(engine, inner)
-    _after_init(table.OPTIMIZERS, torch.optim.Optimizer, optimizer_built)
+    register_module_parameter_registration_hook(on_parameter_created)
+    seen_bases: set[type] = {torch.optim.Optimizer}
+    wrap_step = functools.partial(_step, engine, step_state)
+    around_steps(wrap_step)
+    compiled_steps.preparers.append(before_first_compiled_step)
+    compiled_steps.listeners.append(after_compiled_step)
+    _count_backwards(engine, step_state)
+
+    _after_init(table.OPTIMIZERS, torch.optim.Optimizer, on_optimizer_created)
     # Later ones are captured like any object of the program.
-    for kind in (LRScheduler, ReduceLROnPlateau):
-        _after_init(table.SCHEDULES, kind, functools.partial(built, objects.schedulers))
-    _after_init(table.SCALERS, torch.amp.GradScaler, scaler_built)
+    for scheduler_class in (LRScheduler, ReduceLROnPlateau):
+        _after_init(table.SCHEDULES, scheduler_class, functools.partial(register, objects.schedulers))
+    _after_init(table.SCALERS, torch.amp.GradScaler, on_scaler_created)
     when_imported(  # it makes a step that changes nothing, while the program loads a checkpoint
         "torch.distributed.checkpoint.state_dict",
         lambda module: shield(engine, module, "_init_optim_state"),
-        "loading a checkpoint may count as a step",
+        "loading a checkpoint may be miscounted as a training step",
     )
 
 
@@ -254,29 +271,34 @@ def _count_backwards(engine: ProgramEngine, inner: _InnerStep) -> None:
     """Optimizers may step during a backward, in hooks. Then that backward counts as the step. A program without
     optimizers changes its parameters itself, so each backward counts as a step, except one that creates a graph."""
     original = torch.autograd._engine_run_backward
-    stepping: set[tuple[int, int]] = set()
+    sites_with_step: set[tuple[int, int]] = set()
 
     @patches.replacing(table.BACKWARDS, torch.autograd, "_engine_run_backward")
     def call(*args: Any, **kwargs: object) -> object:
         if is_compiling() or not engine.outside():
             return original(*args, **kwargs)
+
         caller = sys._getframe(1)
         while caller.f_back is not None and module_of(caller).startswith(("torch.", "lmres.")):
             caller = caller.f_back
         site = id(caller.f_code), caller.f_lasti
-        if site in stepping:
+        if site in sites_with_step:
             engine.before_step()
+
         engine.backward(args[0], is_of_loss=bool(kwargs.get("accumulate_grad")))
         inner.optimizer = None
         with engine.ours:
             result = original(*args, **kwargs)
-        stepped, inner.optimizer = inner.optimizer, None
-        if stepped is not None:
-            stepping.add(site)
-        if stepped is not None or not (engine.objects.optimizers or args[_CREATES_GRAPH]):
+        stepped_optimizer = inner.optimizer
+        inner.optimizer = None
+
+        if stepped_optimizer is not None:
+            sites_with_step.add(site)
+        if stepped_optimizer is not None or not (engine.objects.optimizers or args[_CREATES_GRAPH]):
             engine.before_step()
-            engine.attempted(stepped)
+            engine.attempted(stepped_optimizer)
             return result
+
         inner.skips_compiled = engine.is_skipped(None)
         if engine.checkpointer is not None:
             engine.checkpointer.at_work()
@@ -300,10 +322,14 @@ def _breaks_graph(step: Callable[..., object]) -> bool:
 
 
 def _step(engine: ProgramEngine, inner: _InnerStep, original: Callable[..., Any]) -> Callable[..., object]:
-    own = inspect.unwrap(original, stop=_is_own)
-    calls_another = _is_own(own) and any("step" in each.co_names for each in (own.__code__, *inner_code(own.__code__)))
-    # The forwards in such a step are the program's, and so are those in its wrapper around a step of torch.
-    is_outer = calls_another or (_is_own(own) and own.__code__.co_name != "step")
+    user_step = inspect.unwrap(original, stop=_is_own)
+    delegates_step = False
+    is_user_wrapper = False
+    if _is_own(user_step):
+        step_code = user_step.__code__
+        delegates_step = any("step" in code.co_names for code in (step_code, *inner_code(step_code)))
+        # The forwards in such a step are the program's, and so are those in its wrapper around a step of torch.
+        is_user_wrapper = delegates_step or step_code.co_name != "step"
     is_traced_whole = not _breaks_graph(original)
 
     def step(self: Optimizer, *args: Any, **kwargs: Any) -> object:
@@ -314,27 +340,38 @@ def _step(engine: ProgramEngine, inner: _InnerStep, original: Callable[..., Any]
                 result = original(self, *args, **kwargs)
             compiled_steps.note(self)
             return result
+
         if not engine.outside():
             inner.optimizer = self
             if not inner.has_outer and engine.is_skipped(None):
                 return None
             return original(self, *args, **kwargs)
-        changing = None if calls_another else self
-        has_closure = args and callable(args[0]) and not isinstance(args[0], torch.nn.Module)
-        closure = kwargs.get("closure", args[0] if has_closure else None)
-        if closure is None or is_outer:
-            engine.before_step(changing if closure is None else None)
-        closure = closure and functools.partial(_call_closure, engine, changing, closure)
-        if closure is not None and "closure" in kwargs:
-            kwargs["closure"] = closure
-        elif closure is not None:
-            args = (closure, *args[1:])
-        attempts = engine.rounds.attempts
-        if is_outer:
+
+        updating_optimizer = None if delegates_step else self
+        closure = None
+        if "closure" in kwargs:
+            closure = kwargs["closure"]
+        elif args and callable(args[0]) and not isinstance(args[0], torch.nn.Module):
+            closure = args[0]
+
+        if closure is None:
+            engine.before_step(updating_optimizer)
+        elif is_user_wrapper:
+            engine.before_step(None)
+
+        if closure:
+            closure = functools.partial(_call_closure, engine, updating_optimizer, closure)
+            if "closure" in kwargs:
+                kwargs["closure"] = closure
+            else:
+                args = (closure, *args[1:])
+
+        attempts_before = engine.rounds.attempts
+        if is_user_wrapper:
             result = original(self, *args, **kwargs)
         elif engine.is_skipped(self):
             with torch.enable_grad():
-                result = closure and closure()
+                result = closure() if closure else closure
         else:
             with engine.ours:
                 inner.has_outer = True
@@ -342,7 +379,8 @@ def _step(engine: ProgramEngine, inner: _InnerStep, original: Callable[..., Any]
                     result = original(self, *args, **kwargs)
                 finally:
                     inner.has_outer = False
-        if not is_outer or engine.rounds.attempts == attempts:
+
+        if not is_user_wrapper or engine.rounds.attempts == attempts_before:
             engine.attempted(self)
         return result
 
@@ -363,9 +401,9 @@ def _scaled_step(engine: ProgramEngine, original: Callable[..., object]) -> Call
     """Count the steps that a gradient scaler skips after an infinity."""
 
     def step(self: torch.amp.GradScaler, optimizer: Optimizer, *args: object, **kwargs: object) -> object:
-        attempts = engine.rounds.attempts
+        attempts_before = engine.rounds.attempts
         result = original(self, optimizer, *args, **kwargs)
-        if engine.rounds.attempts == attempts and engine.outside():
+        if engine.rounds.attempts == attempts_before and engine.outside():
             engine.attempted(optimizer)
         return result
 
@@ -373,7 +411,7 @@ def _scaled_step(engine: ProgramEngine, original: Callable[..., object]) -> Call
 
 
 # These call no code of the program, so the compiler need not look at the functions of torch that they call.
-for _ours in (
+for _method in (
     ForwardPatch._is_outermost,
     ForwardPatch._enter,
     ForwardPatch._leave,
@@ -381,4 +419,4 @@ for _ours in (
     ForwardPatch.end,
     ProgramEngine.backward,
 ):
-    patches.untraced(_ours.__code__, all_below=True)
+    patches.untraced(_method.__code__, all_below=True)

@@ -34,6 +34,7 @@ CLOCKS = re.compile(
 MOMENTS = re.compile(r"(?i)(^|_)(t\d?|tic|toc|start(ed)?|end|now|since|last|next|shown|beg[ai]n|deadline)(_|$)")
 """Those that may hold a moment, and no sum of seconds."""
 MAX_AHEAD_S = 400 * 86_400
+_NS_PER_S = 10**9
 _BEGAN_S = time.monotonic()
 _moved: set[float] = set()
 """The moments of earlier processes, as ``move_clocks`` has written them."""
@@ -41,29 +42,33 @@ _moved: set[float] = set()
 
 def settings() -> dict[str, object]:
     """Return the environment variables, and torch's settings that change the bits of results."""
-    found: dict[str, object] = {f"${name}": value for name, value in os.environ.items()}
-    for name, (read, _) in _FLAGS.items():
+    values: dict[str, object] = {f"${name}": value for name, value in os.environ.items()}
+    for name, (get_flag, _) in _FLAGS.items():
         with contextlib.suppress(RuntimeError):  # the program sets the precision through torch's newer interface
-            found[name] = read()
-    return found
+            values[name] = get_flag()
+    return values
 
 
 def changed_since(first: Mapping[str, object]) -> dict[str, object]:
-    now = settings()
-    differing = (name for name in first.keys() | now.keys() if first.get(name) != now.get(name))
-    return {name: now.get(name) for name in sorted(differing) if not _NOT_CARRIED.search(name[1:])}
+    current = settings()
+    differing = (name for name in first.keys() | current.keys() if first.get(name) != current.get(name))
+    return {name: current.get(name) for name in sorted(differing) if not _NOT_CARRIED.search(name[1:])}
 
 
 def put(changed: Mapping[str, Any]) -> None:
     for name, value in changed.items():
         if name in _FLAGS:
-            _FLAGS[name][1](value)
-        elif _NOT_CARRIED.search(name[1:]):
+            _, set_flag = _FLAGS[name]
+            set_flag(value)
             continue
-        elif value is None:
-            os.environ.pop(name[1:], None)
+
+        variable = name[1:]  # without the "$"
+        if _NOT_CARRIED.search(variable):
+            continue
+        if value is None:
+            os.environ.pop(variable, None)
         else:
-            os.environ[name[1:]] = value
+            os.environ[variable] = value
 
 
 def lifetime() -> tuple[float, ...]:
@@ -77,35 +82,59 @@ def move_clocks(
     """Move the monotonic times in a graph, so that each is as far away as it was at the snapshot. Each host has a clock
     of its own. A new job has its own time limit: there past times are its start, and those of the set-up (``first``)
     are its own. ``then``: the ``lifetime`` of the graph's process. ``unit_of``: see ``Clocked.unit``."""
-    (began, last, *earlier), now = then, time.monotonic()
-    of_set_up = {each for node in first for each in (*node.values, *node.items) if type(each) in (int, float)}
+    old_start_s, snapshot_s, *older_timestamps = then
+    now_s = time.monotonic()
+    setup_numbers = {value for node in first for value in (*node.values, *node.items) if type(value) in (int, float)}
     _moved.clear()
 
-    def moved(name: str, value: Any) -> Any:
-        if type(value) not in (int, float) or (is_new_job and value in of_set_up):
+    def shift(name: str, value: Any) -> Any:
+        if type(value) not in (int, float) or (is_new_job and value in setup_numbers):
             return value
-        unit = 10**9 if value >= began * 10**9 else 1
-        at = value / unit
-        if (type(value) is int and unit == 1) or not (began <= at <= last + MAX_AHEAD_S or at in earlier):
+
+        unit = _NS_PER_S if value >= old_start_s * _NS_PER_S else 1
+        seconds = value / unit
+        if type(value) is int and unit == 1:
             return value
-        is_named = at <= last and unit == 1 and MOMENTS.search(name.lstrip("."))  # for what the source does not show
-        if not is_named and unit_of(name) != unit:
+        is_plausible = old_start_s <= seconds <= snapshot_s + MAX_AHEAD_S or seconds in older_timestamps
+        if not is_plausible:
             return value
-        value = type(value)((_BEGAN_S if is_new_job and at <= last else at + now - last) * unit)
+
+        is_past = seconds <= snapshot_s
+        # for what the source does not show
+        has_timestamp_name = is_past and unit == 1 and MOMENTS.search(name.lstrip("."))
+        if not has_timestamp_name and unit_of(name) != unit:
+            return value
+
+        if is_new_job and is_past:
+            shifted_s = _BEGAN_S
+        else:
+            shifted_s = seconds + now_s - snapshot_s
+        value = type(value)(shifted_s * unit)
         _moved.add(value / unit)
         return value
 
-    containers: dict[int, str] = {}
+    _map_named_values(graph, shift)
+
+
+def _map_named_values(graph: Graph, convert: Callable[[str, Any], Any]) -> None:
+    container_names: dict[int, str] = {}
     for node in graph:
-        for name, place, part in named(node) if not node.is_record else ():
-            if is_node(part):
-                containers.setdefault(part[0], name)
-            elif type(place) is not int and (value := moved(name, part)) is not part:
-                if type(place) is str:
-                    at = node.names.index(place)
+        if node.is_record:
+            continue
+        for name, key, child in named(node):
+            if is_node(child):
+                node_index = child[0]
+                container_names.setdefault(node_index, name)
+            elif type(key) is not int:
+                value = convert(name, child)
+                if value is child:
+                    continue
+                if type(key) is str:
+                    node.values[node.names.index(key)] = value  # type: ignore[index]
                 else:
-                    at = list(node.places()).index(place)
-                (node.values if type(place) is str else node.items)[at] = value  # type: ignore[index]
-    for index, name in containers.items():  # such as a list of times
-        if (node := graph[index]).kind is Kind.OBJECT and all(map(is_node, node.keys or ())):
-            node.items = [moved(name, each) for each in node.items]
+                    node.items[list(node.places()).index(key)] = value  # type: ignore[index]
+
+    for node_index, name in container_names.items():  # such as a list of times
+        node = graph[node_index]
+        if node.kind is Kind.OBJECT and all(map(is_node, node.keys or ())):
+            node.items = [convert(name, item) for item in node.items]

@@ -51,8 +51,8 @@ class WeakRegistry:
         self._numbers = {}
         self._found = {}
         self._used = {}
-        for thing, step in zip(things, used, strict=True):
-            self.use(thing, step)
+        for instance, step in zip(things, used, strict=True):
+            self.use(instance, step)
 
     def _drop(self, key: int, number: int) -> None:
         self._numbers.pop(key, None)
@@ -68,12 +68,12 @@ class WeakRegistry:
         return len(self._found)
 
     def __iter__(self) -> Iterator[Any]:
-        return iter([thing for _, _, thing in self.all()])
+        return iter([instance for _, _, instance in self.all()])
 
     def all(self) -> list[tuple[int, int, Any]]:
         """Return for each living object its number, the step of its last use, and the object."""
         objects = [(number, reference()) for number, reference in sorted(self._found.items())]
-        return [(number, self._used[number], thing) for number, thing in objects if thing is not None]
+        return [(number, self._used[number], instance) for number, instance in objects if instance is not None]
 
 
 class Roots(WeakRegistry):
@@ -86,18 +86,23 @@ class Roots(WeakRegistry):
 
     def in_use(self) -> torch.nn.Module | None:
         """Return the first root of the latest step, or None. Earlier ones may belong to a finished fold or phase."""
-        return max(self.all(), key=lambda found: found[1], default=(0, 0, None))[2]
+        entries = self.all()
+        if not entries:
+            return None
+        latest_step = max(step for _, step, _ in entries)
+        return next(root for _, step, root in entries if step == latest_step)
 
     def contain(self, module: torch.nn.Module) -> bool:
         """Return whether this module is inside a root, so that its state is known already. Some programs call a part of
         their model separately, such as the last layer for one piece of a long text after the other."""
-        known = self._parts.get(module)
-        if known is not None and known() is not None:
+        root_ref = self._parts.get(module)
+        if root_ref is not None and root_ref() is not None:
             return True
-        root = next((root for root in self if any(module is part for part in root.modules())), None)
-        if root is not None:
-            self._parts[module] = weakref.ref(root)
-        return root is not None
+        for root in self:
+            if any(module is submodule for submodule in root.modules()):
+                self._parts[module] = weakref.ref(root)
+                return True
+        return False
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,5 +124,8 @@ class ProgramObjects:
 
     def parameters(self, modules: Sequence[torch.nn.Module]) -> list[torch.Tensor]:
         """Return the parameters of these modules and of the optimizers. Some are in the list twice."""
-        found = [each for module in modules for each in module._parameters.values() if each is not None]
-        return found + [each for kept in self.optimizers for group in kept.param_groups for each in group["params"]]
+        parameters = [tensor for module in modules for tensor in module._parameters.values() if tensor is not None]
+        for optimizer in self.optimizers:
+            for group in optimizer.param_groups:
+                parameters.extend(group["params"])
+        return parameters

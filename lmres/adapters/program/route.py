@@ -27,7 +27,8 @@ from lmres.adapters.variables.nodes import NUMBERS
 from lmres.adapters.variables.scopes import is_program, setup_depth, stack
 
 MAX_PLACES = 1024
-NO_LOOP = "the steps are not made by a for or while loop"
+NO_LOOP = "the training steps do not run in a for or while loop"
+_IN_COMPREHENSION = "the training steps run in a comprehension"
 WITHIN_A_STEP: set[CodeType] = set()
 """Functions of frameworks whose loops make the parts of one step, such as the schedule of a pipeline."""
 _DRIVERS = ("map", "starmap", "reduce", "accumulate", "filter")
@@ -41,7 +42,8 @@ class Site(NamedTuple):
     loop: Text
 
     def __str__(self) -> str:
-        return f"'{self.loop.text}' in {self.loop.module if self.loop.function == '<module>' else self.loop.function}"
+        scope = self.loop.module if self.loop.function == "<module>" else self.loop.function
+        return f"'{self.loop.text}' in {scope}"
 
 
 class Route(NamedTuple):
@@ -54,10 +56,17 @@ class Route(NamedTuple):
 
     @staticmethod
     def read(stored: Any) -> Route:
-        running, ended = (
-            [Site(tuple(Text(*c) for c in calls), Text(*loop)) for calls, loop in each] for each in stored[:2]
-        )
-        return Route(running, ended, Text(*stored[2]) if any(stored[2:]) else None)
+        running, ended, *optional = stored
+        exit_statement = Text(*optional[0]) if any(optional) else None
+        return Route(_read_sites(running), _read_sites(ended), exit_statement)
+
+
+def _read_sites(stored: Any) -> list[Site]:
+    sites = []
+    for stored_calls, stored_loop in stored:
+        calls = tuple(Text(*call) for call in stored_calls)
+        sites.append(Site(calls, Text(*stored_loop)))
+    return sites
 
 
 class Running(NamedTuple):
@@ -80,35 +89,48 @@ class StackPlace:
 
 def calls_to(frame: FrameType) -> list[tuple[FrameType, Statement]]:
     """Return the frames below this one that have a source, each with the statement that it runs."""
-    found = ((each, function_of(each).statement_at(each.f_lineno or 0)) for each in stack(frame) if each is not frame)
-    return [(each, statement) for each, statement in found if statement is not None]
+    calls = []
+    for caller in stack(frame):
+        if caller is frame:
+            continue
+        statement = function_of(caller).statement_at(caller.f_lineno or 0)
+        if statement is not None:
+            calls.append((caller, statement))
+    return calls
 
 
 def _place(innermost: FrameType) -> StackPlace:
     depths: dict[int, int] = {}
     frame: FrameType | None = innermost
     while frame is not None:
-        depths[id(frame)], frame = len(depths), frame.f_back
-    running = stack(innermost)
+        depths[id(frame)] = len(depths)
+        frame = frame.f_back
+
+    call_stack = stack(innermost)
     loops = []
     problems = []
     calls: list[Text] = []
     setup_loops = []
-    setup_frames = setup_depth(running)
-    for at, each in enumerate(running):
-        function = function_of(each)
-        for loop in function.running(each) if each.f_code not in WITHIN_A_STEP else ():
-            site = Site(tuple(calls), loop.statement.text)
-            if at < setup_frames:
-                setup_loops.append(site)
-            else:
-                loops.append(Running(site, loop, each.f_code, depths[id(each)]))
-        if (statement := function.statement_at(each.f_lineno or 0)) is not None:
+    num_setup_frames = setup_depth(call_stack)
+    for index, frame in enumerate(call_stack):
+        function = function_of(frame)
+        if frame.f_code not in WITHIN_A_STEP:
+            for loop in function.running(frame):
+                site = Site(tuple(calls), loop.statement.text)
+                if index < num_setup_frames:
+                    setup_loops.append(site)
+                else:
+                    loops.append(Running(site, loop, frame.f_code, depths[id(frame)]))
+        statement = function.statement_at(frame.f_lineno or 0)
+        if statement is not None:
             calls.append(statement.text)
-        if problem := _problem(each, running[at + 1 :]):
+        if problem := _problem(frame, call_stack[index + 1 :]):
             problems.append((len(loops), problem))
-    first_problem = next((problem for before, problem in problems if before < len(loops) or not loops), "")
-    return StackPlace(loops, first_problem, setup_loops)
+
+    for num_enclosing_loops, problem in problems:
+        if num_enclosing_loops < len(loops) or not loops:
+            return StackPlace(loops, problem, setup_loops)
+    return StackPlace(loops, "", setup_loops)
 
 
 def _problem(frame: FrameType, inner: Sequence[FrameType]) -> str:
@@ -118,32 +140,46 @@ def _problem(frame: FrameType, inner: Sequence[FrameType]) -> str:
     name = "the main module" if code.co_name == "<module>" else code.co_name
     flow = flow_of(code)
     statement = function.statement_at(frame.f_lineno or 0)
+
     if code.co_name in _COMPREHENSIONS:
-        return "a comprehension makes the steps"
+        return _IN_COMPREHENSION
     if not function.has_source:
         if flow.is_in_loop(frame.f_lasti):
-            return f"{name} has no source ({code.co_filename})"
+            return f"{name} has no source code available ({code.co_filename})"
         return ""
     if any(loop.head < 0 for loop in function.running(frame)):
-        return f"the loop in {name} has no body with lines of its own, or its source has changed"
-    if is_program(code.co_filename) and any(each.f_code is code for each in inner) and not code.co_freevars:
-        return f"{name} calls itself"
-    loops = sum(loop.target is not None for loop in function.loops if loop.has(frame.f_lineno or 0))
+        return f"the body of the loop in {name} is not on a separate line, or its source file changed"
+    if is_program(code.co_filename) and any(callee.f_code is code for callee in inner) and not code.co_freevars:
+        return f"{name} calls itself recursively"
+
     slots = flow.iterators(frame.f_lasti)
-    asking = flow.instructions[flow.index(frame.f_lasti)].opname
-    if asking == "FOR_ITER" and frames.has_known_layout():
+    opname = flow.instructions[flow.index(frame.f_lasti)].opname
+    if opname == "FOR_ITER" and frames.has_known_layout():
         iterator = frames.on_stack(frame, slots[-1])
         if not hasattr(iterator, "gi_frame"):
-            return f"{type(iterator).__name__} makes the steps, in {name}"
-    is_simple = statement is not None and statement.last == statement.node.end_lineno
-    nodes = list(ast.walk(statement.node)) if statement and is_simple else []
-    if len(slots) > loops and any(isinstance(each, ast.comprehension) for each in nodes):
-        return "a comprehension makes the steps"
-    for call in (each for each in nodes if isinstance(each, ast.Call) and each.args and inner):
-        driver, driven = (ast.unparse(each).rpartition(".")[2] for each in (call.func, call.args[0]))
-        if driver in _DRIVERS and (driven == inner[0].f_code.co_name or inner[0].f_code.co_name == "<lambda>"):
-            return f"{driver} makes the steps, in {name}"
+            return f"the training steps run inside an iterator of type {type(iterator).__name__}, in {name}"
+
+    if statement is None or statement.last != statement.node.end_lineno:
+        return ""
+    nodes = list(ast.walk(statement.node))
+    for_loops = [loop for loop in function.loops if loop.has(frame.f_lineno or 0) and loop.target is not None]
+    if len(slots) > len(for_loops) and any(isinstance(node, ast.comprehension) for node in nodes):
+        return _IN_COMPREHENSION
+    if inner:
+        driver = _find_driver(nodes, inner[0].f_code.co_name)
+        if driver is not None:
+            return f"the training steps run inside {driver}(), in {name}"
     return ""
+
+
+def _find_driver(nodes: Sequence[ast.AST], callee_name: str) -> str | None:
+    for node in nodes:
+        if isinstance(node, ast.Call) and node.args:
+            driver = ast.unparse(node.func).rpartition(".")[2]
+            callback_name = ast.unparse(node.args[0]).rpartition(".")[2]
+            if driver in _DRIVERS and callee_name in (callback_name, "<lambda>"):
+                return driver
+    return None
 
 
 class LoopWatch:
@@ -177,16 +213,18 @@ class LoopWatch:
 
     def place(self, frame: FrameType) -> StackPlace:
         key: list[int] = []
-        each: FrameType | None = frame
-        while each is not None:
-            key += id(each.f_code), each.f_lasti
-            each = each.f_back
-        if (found := self._places.get(tuple(key))) is None:
+        caller: FrameType | None = frame
+        while caller is not None:
+            key += id(caller.f_code), caller.f_lasti
+            caller = caller.f_back
+
+        stack_info = self._places.get(tuple(key))
+        if stack_info is None:
             if len(self._places) >= MAX_PLACES:
                 self._forget_places()
-            found = _place(frame)
-            self._places[tuple(key)] = found
-        return found
+            stack_info = _place(frame)
+            self._places[tuple(key)] = stack_info
+        return stack_info
 
     def _forget_places(self) -> None:
         self._places.clear()
@@ -194,14 +232,17 @@ class LoopWatch:
 
     def check_setup_loops(self, frame: FrameType, *, is_at_step: bool = False) -> None:
         """Look whether a setup loop has repeated. Do not call this while a resume writes the variables."""
-        before = self.setup.calls
+        previous_calls = self.setup.calls
         is_repeated = False
         if is_at_step:
             self.setup.follow_sweep()
-            is_repeated = (self.has_left or not self.training) and self._has_begun_again(self.place(frame))
-            self.is_driven_from_outside |= is_repeated and not before
+            if self.has_left or not self.training:
+                is_repeated = self._has_begun_again(self.place(frame))
+            if is_repeated and not previous_calls:
+                self.is_driven_from_outside = True
+
         self.setup.check(frame, is_repeated=is_repeated)
-        if self.setup.calls != before:
+        if self.setup.calls != previous_calls:
             self._on_header()
 
     def _has_begun_again(self, place: StackPlace) -> bool:
@@ -212,48 +253,55 @@ class LoopWatch:
 
     def at_forward(self, frame: FrameType) -> bool:
         """Note a training forward. Return whether it is in a loop."""
-        place = self.place(frame)
-        if not self.has_begun and (place.loops or place.setup_loops):
+        stack_info = self.place(frame)
+        if not self.has_begun and (stack_info.loops or stack_info.setup_loops):
             self.setup.at_forward(frame)
-            place = self.place(frame)
-            if not place.loops:
+            stack_info = self.place(frame)
+            if not stack_info.loops:
                 self.check_setup_loops(frame)
-                place = self.place(frame)
-            self.has_begun = bool(place.loops)
-        if id(place) not in self._known:
-            self._known.add(id(place))
-            self._with_forwards.update(each.site for each in place.loops)
-            self._with_forwards.update(place.setup_loops)
-        return bool(place.loops)
+                stack_info = self.place(frame)
+            self.has_begun = bool(stack_info.loops)
+
+        if id(stack_info) not in self._known:
+            self._known.add(id(stack_info))
+            self._with_forwards.update(loop.site for loop in stack_info.loops)
+            self._with_forwards.update(stack_info.setup_loops)
+        return bool(stack_info.loops)
 
     def at_step(self, frame: FrameType, watches_end: bool = False) -> bool:
         """Note an optimizer step. Return whether it is in a loop with training forwards."""
         self.has_left = False
-        place = self.place(frame)
-        self._last_step = place
-        training = [each for each in place.loops if each.site in self._with_forwards]
-        self.problem = place.problem or ("" if training else NO_LOOP)
+        stack_info = self.place(frame)
+        self._last_step = stack_info
+        training_loops = [active for active in stack_info.loops if active.site in self._with_forwards]
+
         if not frames.has_known_layout():
-            self.problem = f"the frames of Python {sys.version.split()[0]} cannot be read"
-        if training:
-            self._homes[training[-1].site] = training[-1]
-        left: Mapping[str, object] = {}
+            self.problem = f"lmres cannot read the stack frames of Python {sys.version.split()[0]}"
+        elif stack_info.problem or training_loops:
+            self.problem = stack_info.problem
+        else:
+            self.problem = NO_LOOP
+        if training_loops:
+            self._homes[training_loops[-1].site] = training_loops[-1]
+
+        scalars: Mapping[str, object] = {}
         depth = 0
-        inner = None
-        framed = []
-        for each in reversed(training):
-            for _ in range(each.depth - depth):
+        previous_code = None
+        frames_and_loops = []
+        for active in reversed(training_loops):
+            for _ in range(active.depth - depth):
                 frame = frame.f_back  # type: ignore[assignment]
-            if each.code is not inner:  # the loops of one function share its variables
-                left = _left_by_loops(frame)
-            self._stepped[each.site] = left
-            depth = each.depth
-            inner = each.code
-            framed.append((frame, each.loop))
-        self.training = training
-        if training and watches_end and not self.problem:
-            self.end.watch(framed[::-1])
-        return bool(training)
+            if active.code is not previous_code:  # the loops of one function share its variables
+                scalars = _left_by_loops(frame)
+            self._stepped[active.site] = scalars
+            depth = active.depth
+            previous_code = active.code
+            frames_and_loops.append((frame, active.loop))
+
+        self.training = training_loops
+        if training_loops and watches_end and not self.problem:
+            self.end.watch(frames_and_loops[::-1])
+        return bool(training_loops)
 
     def excuse_set_up_step(self) -> None:
         """Note that the set-up has made the last step, so it needed no loop."""
@@ -262,19 +310,22 @@ class LoopWatch:
 
     def may_cut_rounds(self) -> bool:
         """Return whether an inner loop of the last step can end early while the outermost one goes on."""
-        return any(
-            isinstance(node, (ast.While, ast.Break)) or (isinstance(node, ast.Return) and each.code is not outer.code)
-            for outer in self.training[:1]
-            for each in self.training[1:]
-            for node in ast.walk(each.loop.statement.node)
-        )
+        for inner_loop in self.training[1:]:
+            is_in_other_function = inner_loop.code is not self.training[0].code
+            for node in ast.walk(inner_loop.loop.statement.node):
+                if isinstance(node, (ast.While, ast.Break)):
+                    return True
+                if isinstance(node, ast.Return) and is_in_other_function:
+                    return True
+        return False
 
     def watch_end(self) -> None:
         """Watch the loop in which a new process has just arrived. It may end before its next step."""
-        running = stack(sys._getframe())
-        for frame in running[setup_depth(running) :]:
-            if loops := [loop for loop in function_of(frame).loops if loop.has(frame.f_lineno or 0)]:
-                self.end.watch([(frame, loops[0])], has_arrived=frame is running[-1])
+        call_stack = stack(sys._getframe())
+        for frame in call_stack[setup_depth(call_stack) :]:
+            loops = [loop for loop in function_of(frame).loops if loop.has(frame.f_lineno or 0)]
+            if loops:
+                self.end.watch([(frame, loops[0])], has_arrived=frame is call_stack[-1])
                 self.end.renew()
                 return
 
@@ -291,16 +342,18 @@ class LoopWatch:
     def route(self, frame: FrameType) -> tuple[Route, list[Mapping[str, object]]]:
         """Return the route to this head, and what each ended loop had assigned at its last step."""
         self.check_setup_loops(frame)
-        running = [each.site for each in self.place(frame).loops]
-        leaving = None
+        running = [active.site for active in self.place(frame).loops]
+        exit_id = None
         if self._exit is not None:
-            leaving = self._exit.statement
+            exit_statement = self._exit.statement
+            exit_id = exit_statement.text
             calls = tuple(statement.text for _, statement in calls_to(frame))
             loops = function_of(frame).loops
-            running = [each.site for each in self.place(frame).loops if each.depth and self._exit.is_inner]
-            running += [Site(calls, loop.statement.text) for loop in loops if loop.has(leaving.first)]
+            running = [active.site for active in self.place(frame).loops if active.depth and self._exit.is_inner]
+            running += [Site(calls, loop.statement.text) for loop in loops if loop.has(exit_statement.first)]
+
         ended = [site for site in self._stepped if site not in running]
-        return Route(running, ended, leaving.text if leaving else None), [self._stepped[site] for site in ended]
+        return Route(running, ended, exit_id), [self._stepped[site] for site in ended]
 
     def recall(self, ended: Sequence[Site], left: Sequence[Mapping[str, object]]) -> None:
         """Take over the ended loops of the earlier process."""
@@ -310,8 +363,8 @@ class LoopWatch:
         """Call ``on_head`` once, when the body of a loop that makes steps begins."""
         self._on_head = on_head
         self._heads = {}
-        for home in self._homes.values():
-            self._heads.setdefault(id(home.code), set()).add(home.loop.head)
+        for step_loop in self._homes.values():
+            self._heads.setdefault(id(step_loop.code), set()).add(step_loop.loop.head)
         self._tracing.start(self._choose, self._choose)
 
     def stop_tracing(self) -> None:
@@ -324,21 +377,29 @@ class LoopWatch:
         if heads is None:
             return None
         flow = flow_of(frame.f_code)
-        return self._on_event, any(flow.lines[at] == flow.lines[at - 1] for at in map(flow.index, heads))
+        needs_opcodes = any(flow.lines[index] == flow.lines[index - 1] for index in map(flow.index, heads))
+        return self._on_event, needs_opcodes
 
     def _on_event(self, frame: FrameType, event: str) -> None:
-        if event in ("line", "opcode") and frame.f_lasti in self._heads.get(id(frame.f_code), ()):
-            place = self.place(frame)
-            here = [each for each in place.loops if each.loop.head == frame.f_lasti and not each.depth]
-            if here and here[-1] is place.loops[-1] and here[-1].site in self._homes and not place.problem:
-                self.stop_tracing()
-                self._on_head(frame)
+        if event not in ("line", "opcode") or frame.f_lasti not in self._heads.get(id(frame.f_code), ()):
+            return
+        stack_info = self.place(frame)
+        if not stack_info.loops or stack_info.problem:
+            return
+
+        innermost = stack_info.loops[-1]
+        is_at_head = innermost.depth == 0 and innermost.loop.head == frame.f_lasti
+        if is_at_head and innermost.site in self._homes:
+            self.stop_tracing()
+            self._on_head(frame)
 
 
 def _left_by_loops(frame: FrameType) -> dict[str, object]:
     """Return the single numbers that the frame's running loops have assigned. No other value is kept alive."""
-    return {
-        name: value if type(value) in NUMBERS else value.data
-        for name, value in read_loop_variables(frame).items()
-        if type(value) in NUMBERS or (type(value) is torch.Tensor and not value.dim() and value._base is None)
-    }
+    scalars = {}
+    for name, value in read_loop_variables(frame).items():
+        if type(value) in NUMBERS:
+            scalars[name] = value
+        elif type(value) is torch.Tensor and value.dim() == 0 and value._base is None:
+            scalars[name] = value.data
+    return scalars

@@ -72,48 +72,55 @@ class SetupLoops:
         """Note that the program has built an optimizer. ``has_trained``: a training loop has begun before."""
         if self._is_decided and not self._frames:
             return
-        running = stack(sys._getframe())
-        calls = calls_of(running)
+        call_stack = stack(sys._getframe())
+        calls = calls_of(call_stack)
         if not has_trained:
             self._optimizers.append((weakref.ref(optimizer), calls))
-        elif not any(map(_runs_loop, running[len(self.calls) :])):
-            self._has_rebuilt_optimizer |= any(calls == earlier for _, earlier in self._optimizers)
+        elif not any(map(_runs_loop, call_stack[len(self.calls) :])):
+            self._has_rebuilt_optimizer |= any(calls == earlier_calls for _, earlier_calls in self._optimizers)
 
     def at_forward(self, frame: FrameType) -> None:
         """Find the setup loops at the first forward that is inside any loop."""
         if self._is_decided:
             return
-        running = stack(frame)
-        builders = [calls for optimizer, calls in self._optimizers if optimizer() is not None]
-        built_depth = min(common_depth(calls, running) for calls in builders or [self._first_parameter or ()])
-        looping = [depth for depth, each in enumerate(running) if _runs_loop(each)]
-        found = []
+
+        call_stack = stack(frame)
+        creation_stacks = [calls for optimizer_ref, calls in self._optimizers if optimizer_ref() is not None]
+        if not creation_stacks:
+            creation_stacks = [self._first_parameter or ()]
+        creation_depth = min(common_depth(calls, call_stack) for calls in creation_stacks)
+        loop_depths = [depth for depth, caller in enumerate(call_stack) if _runs_loop(caller)]
+
+        setup_depths = []
         self._may_follow_sweep = True
-        for depth in looping:
-            each = running[depth]
-            is_launcher = _is_of_tool(each) and scopes.is_program(running[looping[-1]].f_code.co_filename)
-            is_outer_call = depth != looping[-1] and (_is_retry(each) or is_launcher)
-            if depth >= self.max_depth or not (depth < built_depth or is_outer_call):
+        for depth in loop_depths:
+            caller = call_stack[depth]
+            is_launcher = _is_of_tool(caller) and scopes.is_program(call_stack[loop_depths[-1]].f_code.co_filename)
+            is_outer_call = depth != loop_depths[-1] and (_is_retry(caller) or is_launcher)
+            is_setup_loop = depth < creation_depth or is_outer_call
+            if depth >= self.max_depth or not is_setup_loop:
                 break
-            if not _is_retry(each) and _uses_database(each):
+            if not _is_retry(caller) and _uses_database(caller):
                 self._may_follow_sweep = False
                 ranks.announce_sweep()
                 break
-            found.append(depth)
-        self._decide(running, found)
+            setup_depths.append(depth)
+        self._decide(call_stack, setup_depths)
 
     def at_first_loop(self, frame: FrameType) -> None:
         """Take all loops above this frame for setup loops. A resume is at the first loop of its call path."""
-        running = stack(frame)
+        call_stack = stack(frame)
         self._may_follow_sweep = False
-        self._decide(running, [depth for depth, each in enumerate(running[:-1]) if _runs_loop(each)])
+        self._decide(call_stack, [depth for depth, caller in enumerate(call_stack[:-1]) if _runs_loop(caller)])
 
     def remember_variables(self, frame: FrameType) -> None:
         """Note the variables of the setup loops. A later change of one shows that its loop has repeated."""
-        running = stack(frame) if self._frames else []
-        for each in self._frames:
-            if each.depth < common_depth(self.calls, running):
-                each.variables = _loop_variables(running[each.depth])
+        if not self._frames:
+            return
+        call_stack = stack(frame)
+        for setup_frame in self._frames:
+            if setup_frame.depth < common_depth(self.calls, call_stack):
+                setup_frame.variables = _loop_variables(call_stack[setup_frame.depth])
 
     def check(self, frame: FrameType, *, is_repeated: bool = False) -> None:
         """Turn a setup loop that has repeated into a training loop, together with the loops inside it.
@@ -124,16 +131,20 @@ class SetupLoops:
         """
         if not self._frames:
             return
-        running = stack(frame)
-        shared = common_depth(self.calls, running)
-        for count, each in enumerate(self._frames):
-            if each.depth >= shared:
-                if each.depth == shared < len(running) and self._is_in_same_loop(running[shared], shared):
-                    self._keep(self._frames[:count])
+
+        call_stack = stack(frame)
+        shared_depth = common_depth(self.calls, call_stack)
+        for index, setup_frame in enumerate(self._frames):
+            if setup_frame.depth >= shared_depth:
+                if setup_frame.depth == shared_depth < len(call_stack) and self._is_in_same_loop(
+                    call_stack[shared_depth], shared_depth
+                ):
+                    self._keep(self._frames[:index])
                 return
-            if _loop_variables(running[each.depth]) != each.variables:
-                self._keep(self._frames[:count])
+            if _loop_variables(call_stack[setup_frame.depth]) != setup_frame.variables:
+                self._keep(self._frames[:index])
                 return
+
         if is_repeated or self._has_rebuilt_optimizer:
             self._keep(self._frames[:-1])
 
@@ -160,13 +171,15 @@ class SetupLoops:
         self._on_change()
 
     def _calls_down_to(self, kept: Sequence[_SetupFrame]) -> Calls:
-        return self.calls[: kept[-1].depth + 1] if kept else ()
+        if not kept:
+            return ()
+        return self.calls[: kept[-1].depth + 1]
 
 
 def would_handle_errors(frame: FrameType) -> bool:
     """Return whether a retry loop or a sweep stands above the innermost loop. Both act on a failed training."""
-    looping = [each for each in stack(frame) if _runs_loop(each)]
-    return any(_is_retry(each) or _uses_database(each) for each in looping[:-1])
+    loop_frames = [caller for caller in stack(frame) if _runs_loop(caller)]
+    return any(_is_retry(caller) or _uses_database(caller) for caller in loop_frames[:-1])
 
 
 def _runs_loop(frame: FrameType) -> bool:
@@ -176,10 +189,10 @@ def _runs_loop(frame: FrameType) -> bool:
 def read_loop_variables(frame: FrameType) -> Mapping[str, Any]:
     """Return the current value of each variable that the frame's running loops assign."""
     assigned = flow_of(frame.f_code).variables(frame.f_lasti)[0]
-    names = scope_of(frame).names
-    if names is None:
+    namespace = scope_of(frame).names
+    if namespace is None:
         return frames.variables(frame, assigned)
-    return {name: names.get(name) for name in assigned}
+    return {name: namespace.get(name) for name in assigned}
 
 
 def _loop_variables(frame: FrameType) -> dict[str, object]:
@@ -213,7 +226,7 @@ def _imports_any(package: str, imported: frozenset[str]) -> bool:
     if package in sys.stdlib_module_names or package == "torch":
         return False
     for name, module in list(sys.modules.items()):
-        is_of_package = name.partition(".")[0] == package and type(module) is ModuleType
-        if is_of_package and not imported.isdisjoint(vars(module)):
+        is_in_package = name.partition(".")[0] == package and type(module) is ModuleType
+        if is_in_package and not imported.isdisjoint(vars(module)):
             return True
     return False

@@ -21,26 +21,32 @@ class SkippedSteps:
         return bool(self._stretches)
 
     def __contains__(self, step: int) -> bool:
-        return any(step in stretch for stretch in self._stretches)
+        return any(step in step_range for step_range in self._stretches)
 
     def at_forward(self, steps: int) -> None:
         """Keep the buffers, before a forward that may belong to a skipped step. ``steps``: those that have begun."""
-        if steps in self or steps + 1 in self:
-            with quiet():
-                for module in self._objects.modules():
-                    for name, buffer in module._buffers.items():
-                        if buffer is not None and (module, name) not in self._kept:
-                            self._kept[module, name] = buffer.clone()
+        if steps not in self and steps + 1 not in self:
+            return
+        with quiet():
+            for module in self._objects.modules():
+                for name, buffer in module._buffers.items():
+                    if buffer is not None and (module, name) not in self._kept:
+                        self._kept[module, name] = buffer.clone()
 
     def stepped(self, step: int) -> None:
         """Put the buffers back if this step is skipped. One that has grown is a cache, and stays. A program without an
         optimizer is about to apply its gradients, so they become zero."""
-        kept, self._kept = self._kept, {}
+        backups = self._kept
+        self._kept = {}
+        if step not in self:
+            return
+
         with quiet():
-            if step in self and not self._objects.optimizers:
-                for each in self._objects.parameters(self._objects.modules()):
-                    if each.grad is not None:
-                        each.grad.zero_()
-            for (module, name), values in kept.items() if step in self else ():
-                if (buffer := module._buffers.get(name)) is not None and buffer.shape == values.shape:
-                    buffer.data.copy_(values)  # a graph that still needs it must not see a change
+            if not self._objects.optimizers:
+                for parameter in self._objects.parameters(self._objects.modules()):
+                    if parameter.grad is not None:
+                        parameter.grad.zero_()
+            for (module, name), backup in backups.items():
+                buffer = module._buffers.get(name)
+                if buffer is not None and buffer.shape == backup.shape:
+                    buffer.data.copy_(backup)  # a graph that still needs it must not see a change

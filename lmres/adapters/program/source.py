@@ -22,6 +22,7 @@ from lmres.adapters.variables.scopes import module_of
 MAX_TEXT = 200
 LEAST_LIKENESS = 0.5
 RANGE_ITERATOR = type(iter(range(0)))
+_UNKNOWN_HEAD = -1
 _DEFINITIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
 _JUMPS_IF = {"TRUE": (True, False), "FALSE": (False, True), "NOT_NONE": (True, None), "NONE": (None, True)}
 """The values with which a conditional jump is taken, and is not."""
@@ -76,7 +77,7 @@ class SourceLoop:
         """The names in the target of a ``for`` loop."""
         if not self.target:
             return []
-        return [each.id for each in ast.walk(self.target) if isinstance(each, ast.Name)]
+        return [node.id for node in ast.walk(self.target) if isinstance(node, ast.Name)]
 
     def take_until(self, items: Iterator[object], variables: dict[str, object], is_there: Callable[[], bool]) -> bool:
         """Assign items to the target of a ``for`` loop in ``variables``, without running its body, until ``is_there``.
@@ -102,9 +103,9 @@ class SourceLoop:
 
     def exits(self) -> list[int]:
         """Return lines to which a jump leaves the loop, the best first."""
-        inner = [each for part in self.statement.node.body for each in ast.walk(part)]
-        returns = [each.lineno for each in inner if isinstance(each, ast.Return)]
-        breaks = [each.lineno for each in inner if isinstance(each, ast.Break)]
+        body_nodes = [node for statement in self.statement.node.body for node in ast.walk(statement)]
+        returns = [node.lineno for node in body_nodes if isinstance(node, ast.Return)]
+        breaks = [node.lineno for node in body_nodes if isinstance(node, ast.Break)]
         return [line for line in (self.statement.after, *breaks[::-1], *returns) if line]
 
 
@@ -117,51 +118,64 @@ class Function:
         self.has_source = node is not None
         self.statements = list(_statements(node.body, {})) if node is not None else []
         flow = flow_of(code)
-        self.loops = [_loop(each, flow) for each in self.statements if isinstance(each.node, (ast.For, ast.While))]
-        numbers = {id(loop.statement): number for number, loop in enumerate(self.loops)}
-        seen: dict[str, int] = {}
-        for each in self.statements:
-            text = _text(each.node)
-            nth = seen.get(text, -1) + 1
-            seen[text] = nth
-            of_loop = (numbers[id(each)], len(numbers)) if id(each) in numbers else ()
-            each.text = Text(module, code.co_name, text, nth, *of_loop)
+        self.loops = [
+            _loop(statement, flow) for statement in self.statements if isinstance(statement.node, (ast.For, ast.While))
+        ]
+
+        loop_numbers = {id(loop.statement): number for number, loop in enumerate(self.loops)}
+        occurrences: dict[str, int] = {}
+        for statement in self.statements:
+            text = _text(statement.node)
+            nth = occurrences.get(text, 0)
+            occurrences[text] = nth + 1
+            if id(statement) in loop_numbers:
+                statement.text = Text(module, code.co_name, text, nth, loop_numbers[id(statement)], len(loop_numbers))
+            else:
+                statement.text = Text(module, code.co_name, text, nth)
 
     def statement_at(self, line: int) -> Statement | None:
-        return next((each for each in reversed(self.statements) if each.first <= line <= each.last), None)
+        for statement in reversed(self.statements):
+            if statement.first <= line <= statement.last:
+                return statement
+        return None
 
     def running(self, frame: FrameType) -> list[SourceLoop]:
         """Return the loops whose bodies the frame is in, outermost first."""
         line = frame.f_lineno or 0
-        return [
-            loop
-            for loop in self.loops
-            if loop.has(line)
-            and (
-                line > loop.statement.last
-                or (line >= loop.statement.node.body[0].lineno and frame.f_lasti >= loop.head)
-            )
-        ]
+        active_loops = []
+        for loop in self.loops:
+            if not loop.has(line):
+                continue
+            header = loop.statement
+            is_in_body = line > header.last or (line >= header.node.body[0].lineno and frame.f_lasti >= loop.head)
+            if is_in_body:
+                active_loops.append(loop)
+        return active_loops
 
     @functools.lru_cache(maxsize=256)  # noqa: B019 (functions are kept anyway)
     def find(self, wanted: Text) -> Statement | None:
         """Return the statement that had this text."""
         if wanted.count:
-            among = [loop.statement for loop in self.loops]
+            candidates = [loop.statement for loop in self.loops]
         else:
-            among = self.statements
-        if equal := [each for each in among if each.text.text == wanted.text]:
-            return equal[min(wanted.nth, len(equal) - 1)]
-        if wanted.count and wanted.count == len(among):
-            return among[wanted.number]
-        texts = [each.text.text for each in among]
-        close = difflib.get_close_matches(wanted.text, texts, 1, LEAST_LIKENESS)
-        return among[texts.index(close[0])] if close else None
+            candidates = self.statements
+
+        exact_matches = [candidate for candidate in candidates if candidate.text.text == wanted.text]
+        if exact_matches:
+            return exact_matches[min(wanted.nth, len(exact_matches) - 1)]
+        if wanted.count and wanted.count == len(candidates):
+            return candidates[wanted.number]
+
+        texts = [candidate.text.text for candidate in candidates]
+        close_matches = difflib.get_close_matches(wanted.text, texts, n=1, cutoff=LEAST_LIKENESS)
+        if not close_matches:
+            return None
+        return candidates[texts.index(close_matches[0])]
 
 
 def stored_names(node: ast.AST) -> list[str]:
     """Return the variables that a statement or a target assigns."""
-    return [each.id for each in ast.walk(node) if isinstance(each, ast.Name) and isinstance(each.ctx, ast.Store)]
+    return [child.id for child in ast.walk(node) if isinstance(child, ast.Name) and isinstance(child.ctx, ast.Store)]
 
 
 def function_of(frame: FrameType) -> Function:
@@ -186,14 +200,17 @@ def _definition(code: CodeType) -> Any:
     tree = _parsed(code.co_filename)
     if tree is None or code.co_name == "<module>":
         return tree
-    waiting: list[Any] = list(tree.body)
-    while waiting:
-        node = waiting.pop()
-        first = min((each.lineno for each in getattr(node, "decorator_list", ())), default=getattr(node, "lineno", 0))
-        if isinstance(node, ast.FunctionDef) and (node.name, first) == (code.co_name, code.co_firstlineno):
+
+    pending: list[Any] = list(tree.body)
+    while pending:
+        node = pending.pop()
+        decorator_lines = (decorator.lineno for decorator in getattr(node, "decorator_list", ()))
+        first_line = min(decorator_lines, default=getattr(node, "lineno", 0))
+        if isinstance(node, ast.FunctionDef) and node.name == code.co_name and first_line == code.co_firstlineno:
             return node
-        if first <= code.co_firstlineno <= getattr(node, "end_lineno", code.co_firstlineno):
-            waiting += [each for block in _blocks(node) for each in block]
+        if first_line <= code.co_firstlineno <= getattr(node, "end_lineno", code.co_firstlineno):
+            for block in _blocks(node):
+                pending += block
     return None
 
 
@@ -205,22 +222,27 @@ def blocks(node: ast.stmt) -> list[list[ast.stmt]]:
 
 
 def _blocks(node: Any) -> list[list[Any]]:
-    found = [getattr(node, name, ()) for name in ("body", "orelse", "finalbody")]
-    found += [each.body for each in (*getattr(node, "handlers", ()), *getattr(node, "cases", ()))]
-    return [block for block in found if block]
+    candidates = [getattr(node, name, ()) for name in ("body", "orelse", "finalbody")]
+    candidates += [clause.body for clause in (*getattr(node, "handlers", ()), *getattr(node, "cases", ()))]
+    return [block for block in candidates if block]
 
 
 def _statements(block: Sequence[Any], branches: dict[int, bool]) -> Iterator[Statement]:
-    for node, after in zip(block, [*(each.lineno for each in block[1:]), 0], strict=True):
-        inner = blocks(node)
-        if inner:
-            last = max(node.lineno, inner[0][0].lineno - 1)
+    next_lines = [node.lineno for node in block[1:]] + [0]
+    for node, next_line in zip(block, next_lines, strict=True):
+        inner_blocks = blocks(node)
+        if inner_blocks:
+            first_child = inner_blocks[0][0]
+            last_line = max(node.lineno, first_child.lineno - 1)
         else:
-            last = node.end_lineno
-        yield Statement(node, node.lineno, last, branches, after)
-        for each in inner:
-            branch = {id(node): each is node.body} if isinstance(node, ast.If) else {}
-            yield from _statements(each, branches | branch)
+            last_line = node.end_lineno
+        yield Statement(node, node.lineno, last_line, branches, next_line)
+
+        for inner_block in inner_blocks:
+            inner_branches = dict(branches)
+            if isinstance(node, ast.If):
+                inner_branches[id(node)] = inner_block is node.body
+            yield from _statements(inner_block, inner_branches)
 
 
 def _text(node: ast.stmt) -> str:
@@ -236,28 +258,45 @@ def _text(node: ast.stmt) -> str:
 
 
 def _loop(statement: Statement, flow: Flow) -> SourceLoop:
-    node = statement.node
-    listed = flow.instructions
-    end = node.body[-1].end_lineno
-    lines = flow.lines
-    header = [at for at in sorted(flow.depths) if statement.first <= lines[at] <= statement.last]
-    if isinstance(node, ast.For):
-        asks = min((at for at in header if listed[at].opname == "FOR_ITER"), key=flow.depths.__getitem__, default=None)
-        if asks is None:
-            return SourceLoop(statement, end, -1, {})
-        head = next((at for at in range(asks + 1, len(listed)) if flow.depths.get(at) == flow.depths[asks]), None)
-        offset = listed[head].offset if head is not None else -1
-        return SourceLoop(statement, end, offset, {_begin(listed, asks): iter(())})
-    head = next((at for at in sorted(flow.depths) if statement.last < lines[at] <= end), None)
+    header = [index for index in sorted(flow.depths) if statement.first <= flow.lines[index] <= statement.last]
+    if isinstance(statement.node, ast.For):
+        return _analyze_for_loop(statement, flow, header)
+    return _analyze_while_loop(statement, flow, header)
+
+
+def _analyze_for_loop(statement: Statement, flow: Flow, header: Sequence[int]) -> SourceLoop:
+    instructions = flow.instructions
+    end_line = statement.node.body[-1].end_lineno
+    candidates = [index for index in header if instructions[index].opname == "FOR_ITER"]
+    if not candidates:
+        return SourceLoop(statement, end_line, _UNKNOWN_HEAD, {})
+
+    for_iter = min(candidates, key=flow.depths.__getitem__)
+    head_offset = _UNKNOWN_HEAD
+    for index in range(for_iter + 1, len(instructions)):
+        if flow.depths.get(index) == flow.depths[for_iter]:
+            head_offset = instructions[index].offset
+            break
+    return SourceLoop(statement, end_line, head_offset, {_begin(instructions, for_iter): iter(())})
+
+
+def _analyze_while_loop(statement: Statement, flow: Flow, header: Sequence[int]) -> SourceLoop:
+    instructions = flow.instructions
+    end_line = statement.node.body[-1].end_lineno
+    head = next((index for index in sorted(flow.depths) if statement.last < flow.lines[index] <= end_line), None)
     if head is None:
-        return SourceLoop(statement, end, -1, {})
-    gates: dict[int, object] = {}
-    for at in (at for at in header if at < head and listed[at].opname.startswith("POP_JUMP")):
-        taken, not_taken = _JUMPS_IF[listed[at].opname.partition("_IF_")[2]]
-        target = listed[at].argval
-        is_inside = listed[at].offset < target <= listed[head].offset
-        gates[_begin(listed, at)] = not_taken if is_inside else taken
-    return SourceLoop(statement, end, listed[head].offset, gates)
+        return SourceLoop(statement, end_line, _UNKNOWN_HEAD, {})
+
+    head_offset = instructions[head].offset
+    exit_values: dict[int, object] = {}
+    for index in header:
+        instruction = instructions[index]
+        if index < head and instruction.opname.startswith("POP_JUMP"):
+            _, _, condition = instruction.opname.partition("_IF_")
+            taken, not_taken = _JUMPS_IF[condition]
+            stays_in_loop = instruction.offset < instruction.argval <= head_offset
+            exit_values[_begin(instructions, index)] = not_taken if stays_in_loop else taken
+    return SourceLoop(statement, end_line, head_offset, exit_values)
 
 
 def _begin(listed: Sequence[dis.Instruction], at: int) -> int:

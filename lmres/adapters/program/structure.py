@@ -92,109 +92,143 @@ class Structure:
     def look(self, walked: Walk | None = None) -> list[StructureChange]:
         """Describe all parts. What a loop has added counts as changed if it is a whole model, or has hooks.
         ``walked`` shows the wrappers that the loop has put around a model, and has not called yet."""
-        found = []
-        for name, part, is_recent in self._parts(walked):
-            text = _describe(part)
-            if part not in self._first:
-                is_added = self._engine.attempts > 0 and (name == "the model" or " hook " in text.replace("-", " "))
-                self._first[part] = "" if is_added else text
-            found.append(StructureChange(name, self._first[part] if is_recent else text, text))
-        return found
+        changes = []
+        for name, component, is_recent in self._parts(walked):
+            description = _describe(component)
+            if component not in self._first:
+                is_added = self._engine.attempts > 0 and (
+                    name == "the model" or " hook " in description.replace("-", " ")
+                )
+                self._first[component] = "" if is_added else description
+            initial = self._first[component] if is_recent else description
+            changes.append(StructureChange(name, initial, description))
+        return changes
 
     def _parts(self, walked: Walk | None) -> Iterator[tuple[str, object, bool]]:
         """Yield each part with its name, and whether it is in use. The others may be garbage."""
         engine = self._engine
+        models = [(root, last_used_step >= engine.steps - 1) for _, last_used_step, root in engine.objects.roots.all()]
+        if walked is not None:
+            for node, value in zip(walked.graph, walked.objects, strict=True):
+                is_new_module = node.first is None and issubclass(type(value), torch.nn.Module)
+                if is_new_module and any(child in self._first for child in value._modules.values()):
+                    models.append((value, True))
+
         seen = set()
-        models = [(root, used >= engine.steps - 1) for _, used, root in engine.objects.roots.all()]
-        made = zip(walked.graph, walked.objects, strict=True) if walked is not None else ()
-        new = (each for node, each in made if node.first is None and issubclass(type(each), torch.nn.Module))
-        models += [(each, True) for each in new if any(child in self._first for child in each._modules.values())]
         for model, is_recent in models:
-            for prefix, module in walk(model) if model not in seen else ():
+            if model in seen:
+                continue
+            for prefix, module in walk(model):
                 seen.add(module)
-                yield f"the module '{prefix[:-1]}'" if prefix else "the model", module, is_recent
-        for _, used, optimizer in engine.objects.optimizers.all():
-            yield "the optimizer", optimizer, used >= engine.steps - 1
+                name = f"the module '{prefix[:-1]}'" if prefix else "the model"
+                yield name, module, is_recent
+
+        for _, last_used_step, optimizer in engine.objects.optimizers.all():
+            yield "the optimizer", optimizer, last_used_step >= engine.steps - 1
 
     def changes(self, walked: Walk, route: Route, graph: bytes, first: bytes) -> list[StructureChange]:
         """Return the changes for a snapshot with this route and these graphs. Keep the stretch that has led to them."""
         engine = self._engine
-        last = self._last
-        if last is not None:
-            known = {each.result: each for each in last.changes}
-        else:
-            known = {}
-        found = sorted({known.get(each.result, each) for each in self.look(walked)})  # a restore may have made them
-        changes = [each for each in found if each.first != each.now]
+        previous = self._last
+        previous_changes = previous.changes if previous is not None else ()
+        known = {change.result: change for change in previous_changes}
+        # a restore may have made them
+        current = sorted({known.get(change.result, change) for change in self.look(walked)})
+        changes = [change for change in current if change.first != change.now]
+
         # A kind of object stays in the list after it has gone, so one that comes and goes costs a single stretch.
-        late = self._late_objects.labels(walked).union(late_labels(last.changes if last is not None else ()))
-        changes += [StructureChange(LATE_OBJECT, "", label) for label in sorted(late)]
-        has_rounds = last is not None and last.step < engine.steps and last.route.running and route.running
-        if last is not None and has_rounds and not route.exit and changes != list(last.changes):
-            stretches = unpack(engine.learned.get(BUILDING, ""))
-            undone = [at for at, each in enumerate(stretches) if list(each.changes) == changes]
-            made = last._replace(end_step=engine.steps, end=route)
-            engine.learned[BUILDING] = pack(stretches[: undone[0]] if undone else [*stretches, made][-MAX_STRETCHES:])
+        labels = self._late_objects.labels(walked).union(late_labels(previous_changes))
+        changes += [StructureChange(LATE_OBJECT, "", label) for label in sorted(labels)]
+
+        if previous is not None:
+            has_iterations = previous.step < engine.steps and previous.route.running and route.running
+            if has_iterations and not route.exit and changes != list(previous_changes):
+                self._record_range(previous._replace(end_step=engine.steps, end=route), changes)
         self._last = Stretch(engine.steps, route, graph, first, changes)
         return changes
+
+    def _record_range(self, new_range: Stretch, changes: list[StructureChange]) -> None:
+        ranges = unpack(self._engine.learned.get(BUILDING, ""))
+        reverted = [index for index, old_range in enumerate(ranges) if list(old_range.changes) == changes]
+        if reverted:
+            ranges = ranges[: reverted[0]]
+        else:
+            ranges = [*ranges, new_range][-MAX_STRETCHES:]
+        self._engine.learned[BUILDING] = pack(ranges)
 
     def differences(
         self, changes: Sequence[StructureChange], walked: Walk | None, *, has_new_settings: bool
     ) -> list[str]:
         """Return how this process differs from one with these changes. With new settings a part may be another one
         from the start, so it differs only if it is as it was before the change."""
-        here = self.look(walked)
-        present = {each.result for each in here}
-        wanted = {each.result for each in changes}
-        texts = {each.name: each.now for each in here}
-        lacking = [
-            each
-            for each in changes
-            if each.name != LATE_OBJECT
-            and each.result not in present
-            and (not has_new_settings or (each.name, each.first) in present)
+        current = self.look(walked)
+        present = {change.result for change in current}
+        expected = {change.result for change in changes}
+        descriptions = {change.name: change.now for change in current}
+
+        messages = []
+        for change in changes:
+            if change.name == LATE_OBJECT or change.result in present:
+                continue
+            if not has_new_settings or (change.name, change.first) in present:
+                messages.append(f"{change.name} was {change.now}, but is now {descriptions.get(change.name, 'absent')}")
+        if messages or has_new_settings:
+            return messages
+
+        unexpected = [
+            change for change in current if change.first not in ("", change.now) and change.result not in expected
         ]
-        found = [f"{each.name} was {each.now}, is {texts.get(each.name, 'absent')}" for each in lacking]
-        more = [each for each in here if each.first not in ("", each.now) and each.result not in wanted]
-        return found + [f"{each.name} has become {each.now}" for each in more if not (has_new_settings or found)]
+        return [f"{change.name} unexpectedly became {change.now}" for change in unexpected]
 
 
 def late_labels(changes: Sequence[StructureChange]) -> set[str]:
-    return {each.now for each in changes if each.name == LATE_OBJECT}
+    return {change.now for change in changes if change.name == LATE_OBJECT}
 
 
 def lacks_objects(changes: Sequence[StructureChange], captured: nodes.Graph, present: nodes.Graph) -> bool:
     """Return whether a captured graph has a kind of ``late_objects`` that this process neither has nor can build."""
-    lacking = late_labels(changes).difference(node.label for node in present)
+    missing_labels = late_labels(changes).difference(node.label for node in present)
     forget_classes()
     libraries = libraries_of(node.label for node in present if node.first is not None and node.data != NAMED)
-    return any(node.label in lacking and not can_be_built(node, libraries) for node in captured)
+    return any(node.label in missing_labels and not can_be_built(node, libraries) for node in captured)
 
 
 def _describe(part: torch.nn.Module | torch.optim.Optimizer) -> str:
-    own = vars(part)
-    found = [
-        f"{kind} {each}"
-        for name, kind in late_hooks.OF_MODULES_AND_OPTIMIZERS.items()
-        if own.get(name)
-        for each in _names(own[name])
-    ]
+    attributes = vars(part)
+    features = []
+    for name, hook_kind in late_hooks.OF_MODULES_AND_OPTIMIZERS.items():
+        if attributes.get(name):
+            features += [f"{hook_kind} {hook}" for hook in _names(attributes[name])]
     if isinstance(part, torch.nn.Module):
-        tensors = [each for each in part._parameters.values() if each is not None]
-        hooks = (getattr(each, name, None) for each in tensors for name in late_hooks.OF_TENSORS)
-        found += [f"gradient hook {each}" for held in hooks if held for each in _names(held)]
-        found += [f"child {class_name(each)}" for each in part._modules.values() if each is not None]
-        if "forward" in own and getattr(own["forward"], "__func__", None) is not getattr(type(part), "forward", None):
-            found.append(f"forward {_name(own['forward'])}")
-        if hasattr(own.get("reducer"), "get_backward_stats"):  # DDP has chosen its parameters when it was made
-            found.append(f"{len(own['reducer'].get_backward_stats())} averaged parameters")
+        features += _module_features(part)
     else:
-        found.append(f"{len(part.param_groups)} groups")
-    counted = Counter(each for each in found if not each.endswith(" "))
-    listed = ", ".join(each if count == 1 else f"{count} x {each}" for each, count in counted.items())
-    if listed:
-        return f"a {class_name(part)} ({listed})"
+        features.append(f"{len(part.param_groups)} groups")
+
+    counts = Counter(feature for feature in features if not feature.endswith(" "))
+    summary = ", ".join(feature if count == 1 else f"{count} x {feature}" for feature, count in counts.items())
+    if summary:
+        return f"a {class_name(part)} ({summary})"
     return f"a {class_name(part)}"
+
+
+def _module_features(module: torch.nn.Module) -> list[str]:
+    features = []
+    for parameter in module._parameters.values():
+        if parameter is None:
+            continue
+        for name in late_hooks.OF_TENSORS:
+            if hooks := getattr(parameter, name, None):
+                features += [f"gradient hook {hook}" for hook in _names(hooks)]
+    features += [f"child {class_name(child)}" for child in module._modules.values() if child is not None]
+
+    attributes = vars(module)
+    if "forward" in attributes:
+        forward = attributes["forward"]
+        if getattr(forward, "__func__", None) is not getattr(type(module), "forward", None):
+            features.append(f"forward {_name(forward)}")
+    if hasattr(attributes.get("reducer"), "get_backward_stats"):  # DDP has chosen its parameters when it was made
+        features.append(f"{len(attributes['reducer'].get_backward_stats())} averaged parameters")
+    return features
 
 
 def _names(hooks: Mapping[int, object]) -> Iterator[str]:
@@ -204,8 +238,8 @@ def _names(hooks: Mapping[int, object]) -> Iterator[str]:
 
 def _name(function: object) -> str:
     """Return the name of a hook; an empty one if it is ours, or only reports."""
-    named = late_hooks.definition_of(function)
-    is_left_out = str(named.__module__).partition(".")[0] in ("lmres", *REPORTERS)
-    if is_left_out:
+    definition = late_hooks.definition_of(function)
+    is_ignored = str(definition.__module__).partition(".")[0] in ("lmres", *REPORTERS)
+    if is_ignored:
         return ""
-    return str(getattr(named, "__qualname__", "?"))
+    return str(getattr(definition, "__qualname__", "?"))

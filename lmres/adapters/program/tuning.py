@@ -39,10 +39,10 @@ class EpochChange(NamedTuple):
 
     def count(self, steps: int) -> int:
         """Return the steps after which epochs of the new length are at the same place."""
-        for first in (0, 1):  # a program may count from either
-            epochs, rest = divmod(steps - first - self.done, self.length)
-            if epochs >= 0 and not rest:  # then the count ends with the last epoch, and not one step beside it
-                return round(epochs * self.new_length) + self.new_done + first
+        for first_step in (0, 1):  # a program may count from either
+            epochs, remainder = divmod(steps - first_step - self.done, self.length)
+            if epochs >= 0 and not remainder:  # then the count ends with the last epoch, and not one step beside it
+                return round(epochs * self.new_length) + self.new_done + first_step
         return int(steps * self.ratio)
 
 
@@ -50,23 +50,23 @@ def settings_of(built: Optimizer | LRScheduler) -> dict[str, object]:
     """Return the plain settings of a new scheduler, or of each group of a new optimizer."""
     groups = getattr(built, "param_groups", None)
     if groups:
-        found = {key: [group.get(key) for group in groups] for key in groups[0] if not str(key).startswith("param")}
-        found = {key: values[0] if len(values) == 1 else values for key, values in found.items()}
+        settings = {key: [group.get(key) for group in groups] for key in groups[0] if not str(key).startswith("param")}
+        settings = {key: values[0] if len(values) == 1 else values for key, values in settings.items()}
     else:
-        found = {key: value for key, value in vars(built).items() if not key.startswith(("_", "last_"))}
-        for function in found.get("lr_lambdas", ()):  # as Transformers makes its schedules
-            found |= getattr(function, "keywords", {})
-    return {key: copy.copy(value) for key, value in found.items() if _is_plain(value)}
+        settings = {key: value for key, value in vars(built).items() if not key.startswith(("_", "last_"))}
+        for function in settings.get("lr_lambdas", ()):  # as Transformers makes its schedules
+            settings |= getattr(function, "keywords", {})
+    return {key: copy.copy(value) for key, value in settings.items() if _is_plain(value)}
 
 
 def built_settings(objects: ProgramObjects) -> dict[str, object]:
     """Return the settings with which the program's optimizers and schedulers were built, by a name for messages."""
-    return {
-        f"{key}{_OF}{kind} {place}": value
-        for kind, registry in (("optimizer", objects.optimizers), ("scheduler", objects.schedulers))
-        for place, (number, _, _) in enumerate(registry.all())
-        for key, value in registry.built.get(number, {}).items()
-    }
+    settings = {}
+    for kind, registry in (("optimizer", objects.optimizers), ("scheduler", objects.schedulers)):
+        for index, (number, _, _) in enumerate(registry.all()):
+            for key, value in registry.built.get(number, {}).items():
+                settings[f"{key}{_OF}{kind} {index}"] = value
+    return settings
 
 
 def changes(then: Mapping[str, object], now: Mapping[str, object]) -> list[VariableDifference]:
@@ -84,12 +84,15 @@ class Tuning:
     objects that the program holds."""
 
     def __init__(self, objects: ProgramObjects, found: Iterable[Any]) -> None:
-        schedules = list(filter(is_schedule, found))
+        schedulers = list(filter(is_schedule, found))
         # A scheduler may hold a wrapper of the optimizer, which has the same groups.
-        optimizers = {id(each.param_groups): each for each in (*(s.optimizer for s in schedules), *objects.optimizers)}
-        self._groups = [(each, [dict(group) for group in each.param_groups]) for each in optimizers.values()]
-        inner = {id(part) for each in schedules for part in getattr(each, "_schedulers", ())}
-        self._schedules = [(each, _state_of(each)) for each in schedules if id(each) not in inner]
+        candidates = [scheduler.optimizer for scheduler in schedulers] + list(objects.optimizers)
+        optimizers = {id(optimizer.param_groups): optimizer for optimizer in candidates}
+        self._groups = [(optimizer, _copy_groups(optimizer)) for optimizer in optimizers.values()]
+
+        nested_ids = {id(child) for scheduler in schedulers for child in getattr(scheduler, "_schedulers", ())}
+        outermost = [scheduler for scheduler in schedulers if id(scheduler) not in nested_ids]
+        self._schedules = [(scheduler, _state_of(scheduler)) for scheduler in outermost]
 
     def apply(self, changed: Collection[VariableDifference], stretch: EpochChange, *, has_total: bool = False) -> None:
         """Call it after the restore. ``has_total``: a number of steps in the program's variables has followed the
@@ -97,47 +100,75 @@ class Tuning:
 
         A schedule whose length has followed it continues at the same part of its way, and any other at the same step.
         A function may hide its length. So both are tried, and the learning rate shows which is right."""
-        keys = {each.path.partition(_OF)[0]: each for each in changed}
-        ratios = [each.now / each.then for each in changed if type(each.then) is type(each.now) is int and each.then]
-        has_total = has_total or any(math.isclose(each, stretch.ratio, rel_tol=0.05) for each in ratios)
+        change_by_key = {change.path.partition(_OF)[0]: change for change in changed}
+        integer_changes = [change for change in changed if type(change.then) is int and type(change.now) is int]
+        ratios = [change.now / change.then for change in integer_changes if change.then]
+        if not has_total:
+            has_total = any(math.isclose(ratio, stretch.ratio, rel_tol=0.05) for ratio in ratios)
+
         for optimizer, groups in self._groups:
-            schedules = [each for each in self._schedules if each[0].optimizer.param_groups is optimizer.param_groups]
-            if schedules:
-                counts = [_steps_of(each) for each, _ in schedules]
-                options = [(stretch.count(n), n) if has_total else (n, stretch.count(n)) for n in counts]
-                goals = _nearest(optimizer, groups, schedules, list(dict.fromkeys(itertools.product(*options))))
-                if changed or stretch.ratio == 1 or list(goals) != counts:  # else a change by the loop would be lost
-                    _step_to(optimizer, groups, schedules, goals)
+            schedulers = [
+                (scheduler, state)
+                for scheduler, state in self._schedules
+                if scheduler.optimizer.param_groups is optimizer.param_groups
+            ]
+            if not schedulers:
+                _update_groups(optimizer, groups, change_by_key)
                 continue
-            for number, (group, fresh) in enumerate(zip(optimizer.param_groups, groups, strict=False)):
-                rate = group.get("lr")
-                group.update({k: v for k, v in fresh.items() if k in keys and _is_plain(v)})
-                if "lr" in keys and isinstance(rate, float):  # the loop may have lowered it
-                    if isinstance(keys["lr"].then, list):
-                        then = keys["lr"].then[number]
-                    else:
-                        then = keys["lr"].then
-                    group["lr"] = fresh["lr"] if rate == then or not then else rate * fresh["lr"] / then
+
+            counts = [_steps_of(scheduler) for scheduler, _ in schedulers]
+            if has_total:
+                options = [(stretch.count(count), count) for count in counts]
+            else:
+                options = [(count, stretch.count(count)) for count in counts]
+            combinations = list(dict.fromkeys(itertools.product(*options)))
+            targets = _nearest(optimizer, groups, schedulers, combinations)
+            if changed or stretch.ratio == 1 or list(targets) != counts:  # else a change by the loop would be lost
+                _step_to(optimizer, groups, schedulers, targets)
+
+
+def _copy_groups(optimizer: Optimizer) -> _Groups:
+    return [dict(group) for group in optimizer.param_groups]
+
+
+def _update_groups(optimizer: Optimizer, new_groups: _Groups, change_by_key: Mapping[str, VariableDifference]) -> None:
+    for index, (group, new_group) in enumerate(zip(optimizer.param_groups, new_groups, strict=False)):
+        restored_lr = group.get("lr")
+        group.update({key: value for key, value in new_group.items() if key in change_by_key and _is_plain(value)})
+        if "lr" not in change_by_key or not isinstance(restored_lr, float):
+            continue
+
+        old_initial_lr = change_by_key["lr"].then
+        if isinstance(old_initial_lr, list):
+            old_initial_lr = old_initial_lr[index]
+        if restored_lr == old_initial_lr or not old_initial_lr:
+            group["lr"] = new_group["lr"]
+        else:  # the loop may have lowered it
+            group["lr"] = restored_lr * new_group["lr"] / old_initial_lr
 
 
 def _nearest(
     optimizer: Optimizer, groups: _Groups, schedules: _Schedules, options: list[tuple[int, ...]]
 ) -> tuple[int, ...]:
     """Return the first of these counts for the schedules, unless others come much nearer to the present rates."""
-    then = _factors(optimizer)
+    restored_factors = _factors(optimizer)
     best = options[0]
-    least = math.inf
-    present = [dict(group) for group in optimizer.param_groups]
-    states = [(each, _state_of(each)) for each, _ in schedules]
-    for goals in options if len(options) > 1 else ():
-        try:
-            _step_to(optimizer, groups, schedules, goals)
-        except ValueError:  # a cycle ends before that
-            continue
-        if (distance := math.dist(then, _factors(optimizer))) + 1e-9 < least / 2:
-            best = goals
-            least = distance
-    _step_to(optimizer, present, states, tuple(0 for _ in states))
+    best_distance = math.inf
+    saved_groups = _copy_groups(optimizer)
+    saved_states = [(scheduler, _state_of(scheduler)) for scheduler, _ in schedules]
+
+    if len(options) > 1:
+        for targets in options:
+            try:
+                _step_to(optimizer, groups, schedules, targets)
+            except ValueError:  # a cycle ends before that
+                continue
+            distance = math.dist(restored_factors, _factors(optimizer))
+            if distance + 1e-9 < best_distance / 2:
+                best = targets
+                best_distance = distance
+
+    _step_to(optimizer, saved_groups, saved_states, tuple(0 for _ in saved_states))
     return best
 
 
@@ -147,16 +178,16 @@ def _state_of(schedule: LRScheduler) -> object:
 
 def _step_to(optimizer: Optimizer, groups: _Groups, schedules: _Schedules, goals: tuple[int, ...]) -> None:
     """Load these groups and states, and step each schedule on until its goal."""
-    for group, fresh in zip(optimizer.param_groups, groups, strict=False):
-        group.update({k: v for k, v in fresh.items() if k != "params" and _is_plain(v)})
-    for (schedule, state), goal in zip(schedules, goals, strict=True):
-        schedule.load_state_dict(with_code(copy.deepcopy(state), schedule.state_dict()))
-        if isinstance(schedule, LambdaLR) and goal > 0:  # the program's own checkpoint may have put it further
-            schedule.last_epoch = min(schedule.last_epoch, goal - 1)
+    for group, new_group in zip(optimizer.param_groups, groups, strict=False):
+        group.update({key: value for key, value in new_group.items() if key != "params" and _is_plain(value)})
+    for (scheduler, state), target in zip(schedules, goals, strict=True):
+        scheduler.load_state_dict(with_code(copy.deepcopy(state), scheduler.state_dict()))
+        if isinstance(scheduler, LambdaLR) and target > 0:  # the program's own checkpoint may have put it further
+            scheduler.last_epoch = min(scheduler.last_epoch, target - 1)
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # that it steps before its optimizer
-            for _ in range(goal - _steps_of(schedule)):
-                schedule.step()
+            for _ in range(target - _steps_of(scheduler)):
+                scheduler.step()
 
 
 def _factors(optimizer: Optimizer) -> list[float]:
@@ -164,7 +195,9 @@ def _factors(optimizer: Optimizer) -> list[float]:
 
 
 def _steps_of(schedule: LRScheduler) -> int:
-    return int(schedule.last_epoch if hasattr(schedule, "last_epoch") else schedule._schedulers[0].last_epoch)
+    if hasattr(schedule, "last_epoch"):
+        return int(schedule.last_epoch)
+    return int(schedule._schedulers[0].last_epoch)
 
 
 def _is_plain(value: Any) -> bool:

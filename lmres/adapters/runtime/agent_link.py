@@ -33,6 +33,8 @@ DEFAULT_HOLD_S = 60.0
 _SEND_MS = 200
 _ANSWER_S = 60.0
 _NUMBER = struct.Struct("i")
+_S_IFMT = 0o170000
+_S_IFSOCK = 0o140000
 
 
 class WorkerSession:
@@ -62,7 +64,8 @@ class WorkerSession:
     @property
     def step(self) -> int:
         """Completed optimizer steps."""
-        return int(layout.COUNTERS.unpack_from(self.page, layout.COUNTERS_AT)[0])
+        step, _ = layout.COUNTERS.unpack_from(self.page, layout.COUNTERS_AT)
+        return int(step)
 
     @property
     def attached(self) -> bool:
@@ -71,7 +74,11 @@ class WorkerSession:
     @property
     def has_page(self) -> bool:
         """False in a forked child, and in a launcher while the agent has attached its child."""
-        return self.attached and layout.HEADER.unpack_from(self.page)[2] == os.getpid()
+        if not self.attached:
+            return False
+        writer_pid: int
+        _, _, writer_pid = layout.HEADER.unpack_from(self.page)
+        return writer_pid == os.getpid()
 
     def protect_with(self, attachment: object) -> None:
         self.attachment = attachment
@@ -108,10 +115,11 @@ class WorkerSession:
         try:
             # The object only borrows the descriptor, so Python neither closes it nor warns about it at exit.
             sock = _socket.socket(_socket.AF_UNIX, _socket.SOCK_STREAM, 0, self._channel)
-            rest = memoryview(line)
-            while rest:
+            unsent = memoryview(line)
+            while unsent:
                 try:
-                    rest = rest[sock.send(rest, _socket.MSG_NOSIGNAL | _socket.MSG_DONTWAIT) :]
+                    sent_bytes = sock.send(unsent, _socket.MSG_NOSIGNAL | _socket.MSG_DONTWAIT)
+                    unsent = unsent[sent_bytes:]
                 except BlockingIOError:
                     if not _poll(self._channel, select.POLLOUT, _SEND_MS):
                         return False
@@ -131,15 +139,21 @@ class WorkerSession:
             return
         if not self.send(Holding()):
             return
+
         try:
             hold_s = float(os.environ.get(HOLD_VARIABLE, DEFAULT_HOLD_S))
         except ValueError:
             hold_s = DEFAULT_HOLD_S
-        end = time.monotonic() + hold_s
+        deadline_s = time.monotonic() + hold_s
+
         reader = LinkReader()
-        while self._usable() and (left_s := end - time.monotonic()) > 0:
+        while self._usable():
+            remaining_s = deadline_s - time.monotonic()
+            if not remaining_s > 0:
+                return
             # In turns: a signal that comes just before the call, or to another thread, does not end it.
-            if not _poll(self._channel, select.POLLIN, min(250, int(left_s * 1000) + 1)):
+            timeout_ms = min(250, int(remaining_s * 1000) + 1)
+            if not _poll(self._channel, select.POLLIN, timeout_ms):
                 continue
             try:
                 data = os.read(self._channel, 4096)
@@ -152,9 +166,9 @@ class WorkerSession:
 
     def mark_progress(self) -> None:
         """Record progress without an optimizer step."""
-        moment = time.monotonic_ns()
-        layout.COUNTERS.pack_into(self.page, layout.COUNTERS_AT, self.step, moment)
-        layout.EVENT.pack_into(self.page, layout.EVENT_AT, next(self.events), moment)
+        now_ns = time.monotonic_ns()
+        layout.COUNTERS.pack_into(self.page, layout.COUNTERS_AT, self.step, now_ns)
+        layout.EVENT.pack_into(self.page, layout.EVENT_AT, next(self.events), now_ns)
 
     def detach(self) -> None:
         """Detach a forked child: it is not the worker."""
@@ -192,22 +206,25 @@ def connect(numbers: str, *, may_be_helper: bool = False) -> WorkerSession | Non
     global _session
     channel, page_fd = (int(number) for number in numbers.split(","))
     try:
-        identity = _identity(channel)
+        file_type, _, _ = _identity(channel)
         page = mmap.mmap(page_fd, layout.PAGE_BYTES)
     except OSError:
         return None  # a process in between closed the descriptors, so this is not the worker
-    magic, version, writer = layout.HEADER.unpack_from(page)
+
+    magic, version, writer_pid = layout.HEADER.unpack_from(page)
     if magic != layout.PAGE_MAGIC or version != layout.PAGE_VERSION:
         expected = f"{layout.PAGE_MAGIC!r} version {layout.PAGE_VERSION}"
-        raise ValueError(f"progress page {magic!r} version {version}, expected {expected}")
-    if writer not in (0, os.getpid()) or identity[0] != 0o140000:
+        raise ValueError(f"incompatible progress page {magic!r} version {version}, expected {expected}")
+    if writer_pid not in (0, os.getpid()) or file_type != _S_IFSOCK:
         return None
+
     layout.HEADER.pack_into(page, 0, magic, version, os.getpid())
     os.close(page_fd)  # the mapping stays
     os.set_inheritable(channel, False)
     os.set_blocking(channel, False)
-    _session = WorkerSession(channel, page, may_be_helper=may_be_helper)
-    session = _session
+
+    session = WorkerSession(channel, page, may_be_helper=may_be_helper)
+    _session = session
     os.register_at_fork(after_in_child=session.detach)
     return session
 
@@ -222,10 +239,14 @@ def ask_agent(link: str) -> list[int]:
         sock.settimeout(_ANSWER_S)
         sock.connect("\0" + link)
         sock.send(b"%d" % os.getpid(), _socket.MSG_NOSIGNAL)
-        _, extras, _, _ = sock.recvmsg(1, _socket.CMSG_SPACE(3 * _NUMBER.size), _socket.MSG_CMSG_CLOEXEC)
+        _, ancillary_data, _, _ = sock.recvmsg(1, _socket.CMSG_SPACE(3 * _NUMBER.size), _socket.MSG_CMSG_CLOEXEC)
     finally:
         sock.close()
-    return [number for _, _, data in extras for (number,) in _NUMBER.iter_unpack(data)]
+
+    descriptors: list[int] = []
+    for _, _, data in ancillary_data:
+        descriptors.extend(descriptor for (descriptor,) in _NUMBER.iter_unpack(data))
+    return descriptors
 
 
 def agent_pid() -> int:
@@ -237,14 +258,15 @@ def report_fact(name: str, value: str) -> None:
     """Let ``lmres status`` show this value for the worker's node. Without an agent, do nothing."""
     from lmres.link.messages import WorkerFact
 
-    if (session := current()) is not None:
+    session = current()
+    if session is not None:
         session.send(WorkerFact(name, value))
 
 
 def _identity(descriptor: int) -> tuple[int, int, int]:
     """Return the descriptor's file type, device and inode."""
     status = os.fstat(descriptor)
-    return status.st_mode & 0o170000, status.st_dev, status.st_ino
+    return status.st_mode & _S_IFMT, status.st_dev, status.st_ino
 
 
 def _poll(descriptor: int, event: int, timeout_ms: int) -> bool:

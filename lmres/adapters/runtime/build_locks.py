@@ -31,64 +31,69 @@ class _Baton(Protocol):
 
 
 def install() -> None:
-    when_imported("torch.utils.file_baton", _patch, "the lock of an interrupted build may block the next start")
+    when_imported("torch.utils.file_baton", _patch, "a stale extension build lock may block the next start")
 
 
 def _patch(module: ModuleType) -> None:
-    kind = module.FileBaton
-    acquire = kind.try_acquire
-    free = kind.release
-    wait_for = kind.wait
+    baton_class = module.FileBaton
+    original_acquire = baton_class.try_acquire
+    original_release = baton_class.release
+    original_wait = baton_class.wait
 
-    @patches.replacing(table.BUILD_LOCKS, kind, "try_acquire")
+    @patches.replacing(table.BUILD_LOCKS, baton_class, "try_acquire")
     def try_acquire(baton: _Baton) -> bool:
         path = Path(baton.lock_file_path)
-        if not acquire(baton):
-            if not (count := _stale_count(path)):
+        if not original_acquire(baton):
+            stale_heartbeat = _stale_count(path)
+            if not stale_heartbeat:
                 return False
             try:
-                path.with_name(f".{path.name}-{count}").touch(exist_ok=False)
+                path.with_name(f".{path.name}-{stale_heartbeat}").touch(exist_ok=False)
             except OSError:  # another process was first to take it over
                 return False
-            say(f"lmres: the build that has locked {path} was interrupted, so this process builds")
-        ended = threading.Event()
-        thread = threading.Thread(target=_beat, args=(path, ended), name="lmres-lock", daemon=True)
+            say(f"lmres: the extension build that locked {path} was interrupted; taking over the lock and rebuilding")
+
+        released = threading.Event()
+        thread = threading.Thread(target=_beat, args=(path, released), name="lmres-lock", daemon=True)
         thread.start()
-        vars(baton)[_BEATING] = ended, thread
+        vars(baton)[_BEATING] = released, thread
         return True
 
-    @patches.replacing(table.BUILD_LOCKS, kind, "release")
+    @patches.replacing(table.BUILD_LOCKS, baton_class, "release")
     def release(baton: _Baton) -> None:
-        ended, thread = vars(baton).pop(_BEATING, (None, None))
-        if ended is not None:
-            ended.set()
+        released, thread = vars(baton).pop(_BEATING, (None, None))
+        if released is not None:
+            released.set()
             thread.join(STALE_S)
-        free(baton)
+        original_release(baton)
 
-    @patches.replacing(table.BUILD_LOCKS, kind, "wait")
+    @patches.replacing(table.BUILD_LOCKS, baton_class, "wait")
     def wait(baton: _Baton) -> None:
         while _count(path := Path(baton.lock_file_path)):
             if _stale_count(path):  # the caller would take the build for complete. Its next start builds
-                raise ProgramError(f"the build that has locked {path} was interrupted while this process waited for it")
-        wait_for(baton)
+                raise ProgramError(
+                    f"the extension build that locked {path} was interrupted while this process waited for it;"
+                    " the next start will rebuild it"
+                )
+        original_wait(baton)
 
 
 def _beat(path: Path, ended: threading.Event) -> None:
-    name = _MARK + os.urandom(8).hex()
+    owner_id = _MARK + os.urandom(8).hex()
     for count in itertools.count():
         with contextlib.suppress(OSError), path.open("r+") as file:  # other hosts see it once it is closed
-            file.write(f"{name}-{count:012}")
+            file.write(f"{owner_id}-{count:012}")
         if ended.wait(BEAT_S):
             return
 
 
 def _stale_count(path: Path) -> str:
     """Wait for the holder's next count. Return the last one if none comes, else an empty text."""
-    first = _count(path)
-    end_s = time.monotonic() + STALE_S
-    while first and _count(path) == first:
-        if time.monotonic() >= end_s:
-            return first
+    heartbeat = _count(path)
+    deadline_s = time.monotonic() + STALE_S
+    while heartbeat and _count(path) == heartbeat:
+        if time.monotonic() >= deadline_s:
+            return heartbeat
         time.sleep(BEAT_S / 5)
     return ""
 

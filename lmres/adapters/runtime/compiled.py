@@ -29,6 +29,7 @@ from lmres.system.log_output import say
 MAX_BUNDLES = 16
 """Of one worker. A program may compile for each new shape, without an end."""
 _ARTIFACTS = "artifacts"
+_EXPORT_FAILED = "cannot share the torch.compile cache, so a standby will have to recompile"
 
 
 class CompiledBundles:
@@ -46,20 +47,20 @@ class CompiledBundles:
         def register(module: ModuleType) -> None:
             module.callback_handler.register_start_callback(self._before_compiling)
 
-        when_imported("torch._dynamo.callback", register, "a standby has to compile")
+        when_imported("torch._dynamo.callback", register, _EXPORT_FAILED)
 
     def _before_compiling(self, _: object) -> None:
         self._has_compiled = True
         if not self._has_begun:
             self._has_begun = True
-            self._tried(self._unpack, "the compilers' caches of other hosts are not used")
+            self._tried(self._unpack, "cannot load the torch.compile caches of other hosts, compiling locally")
 
     def at_step(self) -> None:
         if self._has_compiled:
             self._has_compiled = False
             patches.remove(table.HEADERS)
             if self._left and self._session.attached:
-                self._tried(self._pack, "a standby has to compile")
+                self._tried(self._pack, _EXPORT_FAILED)
 
     def _tried(self, work: Callable[[], None], lost: str) -> None:
         try:
@@ -73,32 +74,38 @@ class CompiledBundles:
         from torch._inductor.runtime.cache_dir_utils import cache_dir
         from torch.compiler._cache import CacheArtifactManager as manager
 
-        new = [each for each in list(manager._seen_artifacts) if each not in self._known]
-        if not new:
+        new_artifacts = [artifact for artifact in list(manager._seen_artifacts) if artifact not in self._known]
+        if not new_artifacts:
             return
+
         cache = Path(cache_dir()).resolve()
         machine = _machine()
         libraries = sorted(_libraries(cache) - self._known)
-        self._known.update(new, libraries)
+        self._known.update(new_artifacts, libraries)
         self._left -= 1
-        names = [*sorted(each.key for each in new), *(f"{machine}/{each}" for each in libraries)]
-        path = Path(self._state_dir, MADE, hashlib.sha256(repr(names).encode()).hexdigest()[:32] + BUNDLE_SUFFIX)
+
+        names = sorted(artifact.key for artifact in new_artifacts)
+        names += [f"{machine}/{library}" for library in libraries]
+        digest = hashlib.sha256(repr(names).encode()).hexdigest()[:32]
+        path = Path(self._state_dir, MADE, digest + BUNDLE_SUFFIX)
+
         # With torch's own list, a later call of the program would get an archive that loads only what came after ours.
         with manager.with_fresh_cache():
-            for each in new:
-                manager._new_cache_artifacts[each.type()].append(each)
-            artifacts, _ = torch.compiler.save_cache_artifacts()
-        unfinished = path.with_suffix(f".{os.getpid()}")
-        with zipfile.ZipFile(unfinished, "w") as bundle:
-            bundle.writestr(_ARTIFACTS, artifacts)
+            for artifact in new_artifacts:
+                manager._new_cache_artifacts[artifact.type()].append(artifact)
+            serialized, _ = torch.compiler.save_cache_artifacts()
+
+        temporary_path = path.with_suffix(f".{os.getpid()}")
+        with zipfile.ZipFile(temporary_path, "w") as bundle:
+            bundle.writestr(_ARTIFACTS, serialized)
             for library in libraries:
                 bundle.writestr(f"{machine}/{library}", (cache / library).read_bytes())
-        unfinished.replace(path)
+        temporary_path.replace(path)
         self._session.send(Compiled())
 
     def _unpack(self) -> None:
         has_kernels = False
-        here = _machine()
+        local_machine = _machine()
         for path in sorted(Path(self._state_dir, RECEIVED).glob(f"*{BUNDLE_SUFFIX}")):
             from torch._inductor import codecache
             from torch._inductor.runtime.cache_dir_utils import cache_dir
@@ -107,10 +114,13 @@ class CompiledBundles:
                 torch.compiler.load_cache_artifacts(bundle.read(_ARTIFACTS))
                 for name in bundle.namelist():
                     machine, _, library = name.partition("/")
-                    if machine == here:
-                        has_kernels |= _is_cpu_kernel(library)
-                        if not (place := Path(cache_dir(), library)).exists():
-                            codecache.write_atomic(str(place), bundle.read(name), make_dirs=True)
+                    if machine != local_machine:
+                        continue
+                    has_kernels |= _is_cpu_kernel(library)
+                    target = Path(cache_dir(), library)
+                    if not target.exists():
+                        codecache.write_atomic(str(target), bundle.read(name), make_dirs=True)
+
         if has_kernels:
             patches.wrap(table.HEADERS, codecache, "_precompile_header", lambda _: lambda *args, **kwargs: None)
 
@@ -123,14 +133,15 @@ def _libraries(cache: Path) -> set[str]:
     """Return the libraries in the cache that this process uses, by their paths below it."""
     with open("/proc/self/maps", errors="replace") as lines:
         mapped = {line.rstrip("\n").partition(f" {cache}/")[2] for line in lines}
-    found = {each for each in mapped if each.endswith(".so")}
-    if any(map(_is_cpu_kernel, found)):  # torch has built these to try the processor, and loaded them in a child
-        found |= {str(each.relative_to(cache)) for each in cache.glob("??/*.so") if not _is_cpu_kernel(each.name)}
-    return found
+    libraries = {path for path in mapped if path.endswith(".so")}
+    if any(map(_is_cpu_kernel, libraries)):  # torch has built these to try the processor, and loaded them in a child
+        libraries |= {str(path.relative_to(cache)) for path in cache.glob("??/*.so") if not _is_cpu_kernel(path.name)}
+    return libraries
 
 
 def _machine() -> str:
     """Return a name that is equal on hosts that can run each other's libraries."""
     with open("/proc/cpuinfo", errors="replace") as lines:
         features = next((line for line in lines if line.startswith(("flags", "Features"))), os.uname().nodename)
-    return hashlib.sha256(repr((features, os.confstr("CS_GNU_LIBC_VERSION"), sys.version)).encode()).hexdigest()[:16]
+    platform = (features, os.confstr("CS_GNU_LIBC_VERSION"), sys.version)
+    return hashlib.sha256(repr(platform).encode()).hexdigest()[:16]

@@ -39,12 +39,12 @@ def wait_for_device() -> float:
 
     There is no timeout: the agent detects a hang here as it does in the program's own ``loss.item()``.
     """
-    began_s = time.monotonic()
+    start_s = time.monotonic()
     if is_device_busy():
         for device in tuple(_devices):
             # Unlike Stream.synchronize, this does not trigger the program's torch.cuda.set_sync_debug_mode.
             torch.cuda.current_stream(device).record_event().synchronize()
-    return time.monotonic() - began_s
+    return time.monotonic() - start_s
 
 
 def wait_for_all_streams() -> None:

@@ -20,9 +20,9 @@ def install(environment: Mapping[str, str]) -> None:
 
     def create(path: str, world_size: int) -> object:
         if environment.get("RANK") == "0":
-            for earlier in range(1, generation):
+            for old_generation in range(1, generation):
                 with contextlib.suppress(OSError):  # torch reports a folder that cannot be written
-                    Path(_path_of(path, earlier)).unlink()
+                    Path(_path_of(path, old_generation)).unlink()
         return original(_path_of(path, generation), world_size)
 
     patches.put(table.FILE_STORE, module, "FileStore", create)

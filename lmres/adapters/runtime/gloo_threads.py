@@ -39,9 +39,9 @@ def install() -> None:
 
 def wait_until_idle() -> None:
     """Wait without the interpreter lock until no thread of gloo can run, for at most ``LIMIT_S``."""
-    end_s = time.monotonic() + LIMIT_S
+    deadline_s = time.monotonic() + LIMIT_S
     # Twice, since a thread may wake one that was just read.
-    while (_any_runnable() or _any_runnable()) and time.monotonic() < end_s:
+    while (_any_runnable() or _any_runnable()) and time.monotonic() < deadline_s:
         time.sleep(_PAUSE_S)
 
 

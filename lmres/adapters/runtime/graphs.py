@@ -32,24 +32,24 @@ def with_replays(call: Callable[[], object]) -> bool:
 
 
 def _ended() -> None:
-    for call in after:
-        call()
+    for callback in after:
+        callback()
 
 
 def install(module: ModuleType) -> None:
     """Wrap the graph class of ``module``, which is ``torch.cuda.graphs``."""
-    kind = module.CUDAGraph
-    begin = kind.capture_begin
-    end = kind.capture_end
-    replay = kind.replay
+    graph_class = module.CUDAGraph
+    original_begin = graph_class.capture_begin
+    original_end = graph_class.capture_end
+    original_replay = graph_class.replay
 
-    @patches.replacing(table.GRAPHS, kind, "capture_begin")
+    @patches.replacing(table.GRAPHS, graph_class, "capture_begin")
     def capture_begin(self: object, *args: object, **kwargs: object) -> object:
         global _recording
-        for call in before:
-            call()
+        for callback in before:
+            callback()
         try:
-            result = begin(self, *args, **kwargs)
+            result = original_begin(self, *args, **kwargs)
         except BaseException:
             _ended()
             raise
@@ -57,18 +57,18 @@ def install(module: ModuleType) -> None:
         setattr(self, _KEPT, _recording)
         return result
 
-    @patches.replacing(table.GRAPHS, kind, "capture_end")
+    @patches.replacing(table.GRAPHS, graph_class, "capture_end")
     def capture_end(self: object, *args: object, **kwargs: object) -> object:
         global _recording
         _recording = None
         try:
-            return end(self, *args, **kwargs)
+            return original_end(self, *args, **kwargs)
         finally:
             _ended()
 
-    @patches.replacing(table.GRAPHS, kind, "replay")
-    def replayed(self: object, *args: object, **kwargs: object) -> object:
-        result = replay(self, *args, **kwargs)
-        for call in getattr(self, _KEPT, ()):
-            call()
+    @patches.replacing(table.GRAPHS, graph_class, "replay")
+    def replay_with_callbacks(self: object, *args: object, **kwargs: object) -> object:
+        result = original_replay(self, *args, **kwargs)
+        for callback in getattr(self, _KEPT, ()):
+            callback()
         return result

@@ -16,7 +16,8 @@ TRIES_PER_S = 5000
 
 def install(environment: Mapping[str, str]) -> None:
     module = sys.modules.get("torch.distributed.rendezvous")
-    if (original := getattr(module, "_create_c10d_store", None)) is None:
+    original = getattr(module, "_create_c10d_store", None)
+    if original is None:
         return
 
     @patches.replacing(table.GROUP_STORE, module, "_create_c10d_store")
@@ -24,9 +25,11 @@ def install(environment: Mapping[str, str]) -> None:
         if str(port) == environment.get(COMMAND_PORT_VARIABLE):  # see ``master_port``
             hostname = environment.get("MASTER_ADDR", hostname)
             port = int(environment.get("MASTER_PORT", port))
-        end_s = time.monotonic() + LIMIT_S
-        while rank and time.monotonic() < end_s and _is_refused(hostname, port):
-            time.sleep(min(1.0, max(0.005, world_size / TRIES_PER_S)))
+
+        deadline_s = time.monotonic() + LIMIT_S
+        while rank and time.monotonic() < deadline_s and _is_refused(hostname, port):
+            retry_delay_s = min(1.0, max(0.005, world_size / TRIES_PER_S))
+            time.sleep(retry_delay_s)
         return original(hostname, port, rank, world_size, *args, **kwargs)
 
 

@@ -17,17 +17,17 @@ def pass_on(error: BaseException) -> None:
     current: BaseException | None = error
     while current is not None and current not in seen:
         seen.append(current)
-        trace = current.__traceback__
-        outer = list[FrameType]()
-        while trace is not None:
-            frame = trace.tb_frame
-            trace = trace.tb_next
-            if any(_is_handler(frame, each) for each in outer):
+        traceback = current.__traceback__
+        callers = list[FrameType]()
+        while traceback is not None:
+            frame = traceback.tb_frame
+            traceback = traceback.tb_next
+            if any(_is_handler(frame, caller) for caller in callers):
                 raise current
             if frame.f_code.co_filename.endswith(_HOLDERS):
-                outer = [*outer, frame]
+                callers = [*callers, frame]
             else:
-                outer = [frame]
+                callers = [frame]
         current = current.__cause__ or current.__context__
 
 
@@ -35,5 +35,9 @@ def _is_handler(frame: FrameType, interrupted: FrameType) -> bool:
     """Return whether ``frame`` is a function of the program that got the interrupted frame as an argument."""
     if str(frame.f_globals.get("__name__", "")).startswith("lmres."):
         return False
-    held = (each if type(each) is tuple else (each,) for each in frame.f_locals.values())
-    return any(value is interrupted for values in held for value in values)
+    for value in frame.f_locals.values():
+        if value is interrupted:
+            return True
+        if type(value) is tuple and any(item is interrupted for item in value):
+            return True
+    return False

@@ -14,30 +14,39 @@ from lmres.adapters.interpose import patches, table
 from lmres.link.environment import COMMAND_PORT_VARIABLE
 
 _POSITIONAL = (
-    *("host_name", "port", "world_size", "is_master", "timeout"),
-    *("wait_for_workers", "multi_tenant", "master_listen_fd", "use_libuv"),
+    "host_name",
+    "port",
+    "world_size",
+    "is_master",
+    "timeout",
+    "wait_for_workers",
+    "multi_tenant",
+    "master_listen_fd",
+    "use_libuv",
 )
 
 
 def install(environment: Mapping[str, str]) -> None:
     """Redirect the stores of this worker. ``environment``: its variables, before the program could change them."""
-    if not {COMMAND_PORT_VARIABLE, "MASTER_PORT"} <= environment.keys() or not torch.distributed.is_available():
+    has_ports = COMMAND_PORT_VARIABLE in environment and "MASTER_PORT" in environment
+    if not has_ports or not torch.distributed.is_available():
         return
-    own_port = int(environment["MASTER_PORT"])
-    ports = {int(environment[COMMAND_PORT_VARIABLE]), own_port}
+
+    master_port = int(environment["MASTER_PORT"])
+    redirected_ports = {int(environment[COMMAND_PORT_VARIABLE]), master_port}
     is_server = environment.get("RANK") == "0"
     original = torch.distributed.TCPStore.__init__
     kept_servers = []
 
     def create(self: object, *args: Any, **kwargs: Any) -> None:
-        given = dict(zip(_POSITIONAL, args, strict=False)) | kwargs
-        if given.get("port") not in ports:
+        options = dict(zip(_POSITIONAL, args, strict=False)) | kwargs
+        if options.get("port") not in redirected_ports:
             original(self, *args, **kwargs)
             return
-        if is_server and not given.get("is_master"):
+        if is_server and not options.get("is_master"):
             kept_servers.append(self)  # the program expects the server to outlive this client
-            given["wait_for_workers"] = False
-        given.update(host_name=environment["MASTER_ADDR"], port=own_port, is_master=is_server, multi_tenant=True)
-        original(self, **given)
+            options["wait_for_workers"] = False
+        options.update(host_name=environment["MASTER_ADDR"], port=master_port, is_master=is_server, multi_tenant=True)
+        original(self, **options)
 
     patches.put(table.MASTER_PORT, torch.distributed.TCPStore, "__init__", create)

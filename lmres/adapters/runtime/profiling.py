@@ -9,7 +9,7 @@ _NOTHING = nullcontext()
 
 def profiled(name: str) -> AbstractContextManager[object]:
     """Return a block with this name. Without a profiler it costs one test."""
-    block: AbstractContextManager[object] = (
-        profiler.record_function(name) if profiler._is_profiler_enabled else _NOTHING
-    )
+    if not profiler._is_profiler_enabled:
+        return _NOTHING
+    block: AbstractContextManager[object] = profiler.record_function(name)
     return block

@@ -28,10 +28,10 @@ class Reporter:
 
     def captured(self, step: int, size: int, blocking_ms: float) -> None:
         self._count += 1
-        now = time.monotonic()
-        if self._count > CAPTURED_AT_ONCE and now - self._last_s < CAPTURED_EVERY_S:
+        now_s = time.monotonic()
+        if self._count > CAPTURED_AT_ONCE and now_s - self._last_s < CAPTURED_EVERY_S:
             return
-        self._last_s = now
+        self._last_s = now_s
         self._session.send(messages.SnapshotTaken(step, size, round(blocking_ms, 3)))
 
     def loaded(self, size: int) -> None:
@@ -111,14 +111,11 @@ class Reporter:
         """Report how many modules can be replayed, and why the rest cannot."""
         if covered:
             part = f"replay: {covered} of {counted(modules, 'module')}"
+            default_reason = "all modules that were called"
         else:
             part = "replay"
-        if not reason:
-            if covered:
-                reason = "all modules that were called"
-            else:
-                reason = "the model has no module that can be replayed"
-        self._session.send(messages.ProtectionStatus(covered > 0, "pytorch", (part,), reason))
+            default_reason = "the model has no module that can be replayed"
+        self._session.send(messages.ProtectionStatus(covered > 0, "pytorch", (part,), reason or default_reason))
 
     def compared(self, reason: str, *, armed: bool) -> None:
         """Report that this rank is compared with other replicas, or why it is not."""
@@ -134,4 +131,4 @@ def report_modules(session: WorkerSession) -> None:
         names = [*session.import_order.report(), *session.named_modules]
         session.send(messages.Modules(pack(names)))
     except Exception as error:
-        say(f"lmres: the imported modules are not reported: {error!r}")
+        say(f"lmres: failed to report the imported modules to the agent; restarts may be slower: {error!r}")

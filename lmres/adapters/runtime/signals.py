@@ -95,6 +95,7 @@ class Signals:
         self._has_handled_stop = False
         self._read, self._write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         self._reading = threading.RLock()
+
         # A worker begins with the user signals ignored. Lightning would take that for a handler, and not set its own.
         ignored = [number for number in USER_SIGNALS if signal.getsignal(number) is signal.SIG_IGN]
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, ignored)
@@ -102,10 +103,13 @@ class Signals:
             signal.signal(number, signal.SIG_DFL)
             _set_in_libc(number, signal.SIG_IGN)
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-        if (theirs := signal.set_wakeup_fd(self._write, warn_on_full_buffer=False)) != -1:
-            signal.set_wakeup_fd(theirs)
+
+        previous_fd = signal.set_wakeup_fd(self._write, warn_on_full_buffer=False)
+        if previous_fd != -1:
+            signal.set_wakeup_fd(previous_fd)
         if signal.getsignal(_DUE) is signal.SIG_DFL:
             signal.signal(_DUE, lambda _, frame: self.deliver(frame))
+
         threading.Thread(target=self._watch, name="lmres-signals", daemon=True).start()
         os.register_at_fork(after_in_child=self._leave_child)
         atexit.register(self._report_wakeups)
@@ -135,7 +139,10 @@ class Signals:
         """The name of a signal whose handler has run without a holder, so that its changes are not known. Empty if none
         can still end the program."""
         is_recent = self._session.step - self._got_at <= FORGOTTEN_AFTER
-        return next((signal.Signals(each).name for each in self._unseen if is_recent or each in END_SIGNALS), "")
+        for number in self._unseen:
+            if is_recent or number in END_SIGNALS:
+                return signal.Signals(number).name
+        return ""
 
     @property
     def _is_stopped(self) -> bool:
@@ -146,7 +153,12 @@ class Signals:
 
     def forget(self) -> None:
         """Note that the signals so far have not ended the training."""
-        self._got, self._unseen, self._cleared_word = set(), set(), self._word(DELIVERY_AT)
+        # Another thread may run during a call, so make all calls before the first assignment.
+        received: set[int] = set()
+        unintercepted: set[int] = set()
+        self._cleared_word = self._word(DELIVERY_AT)
+        self._got = received
+        self._unseen = unintercepted
         self._session.send(SignalsSurvived())
 
     def report_interruption(self) -> None:
@@ -159,9 +171,13 @@ class Signals:
     def at_step(self) -> None:
         """Stand in for the handlers that the program has now."""
         self.has_trained = False
-        self._steps_since_word = self._steps_since_word + 1 if self._word(DELIVERY_AT) != self._cleared_word else 0
+        if self._word(DELIVERY_AT) != self._cleared_word:
+            self._steps_since_word += 1
+        else:
+            self._steps_since_word = 0
         if self._steps_since_word > FORGOTTEN_AFTER:
             self._cleared_word = self._word(DELIVERY_AT)
+
         if self._program is None or not self._program.is_protected:
             if self.is_long_ago:
                 self.forget()
@@ -172,27 +188,34 @@ class Signals:
                 if is_default and is_among(number, b"SigCgt"):  # by faulthandler or a library in C
                     self._of_libraries.add(number)
                 elif type(action) is not _Holder and (callable(action) or is_default):
-                    with self._reading:  # its handler may just have run; the thread would take that signal as held
-                        signal.signal(number, _Holder(self, action))
-                        if number in self._report_wakeups() and number not in self._held:
-                            self._report(number, is_unseen=True)
-                    os.write(self._write, b"\0")
+                    self._intercept(number, action)
+
+    def _intercept(self, number: int, action: Action) -> None:
+        with self._reading:  # its handler may just have run; the thread would take that signal as held
+            signal.signal(number, _Holder(self, action))
+            if number in self._report_wakeups() and number not in self._held:
+                self._report(number, is_unseen=True)
+        os.write(self._write, b"\0")
 
     def at_forward(self, frame: FrameType) -> None:
-        word = self._word(DELIVERY_AT)
-        if word != self._noted_word and self._program is not None:
-            self._noted_word = word
+        delivery_id = self._word(DELIVERY_AT)
+        if delivery_id != self._noted_word and self._program is not None:
+            self._noted_word = delivery_id
             self._program.note_signal(frame)
-        if self._held and word != self._held_word:
+        if self._held and delivery_id != self._held_word:
             self.deliver(frame)
 
     def receive(self, number: int, action: Action, frame: FrameType | None) -> None:
         is_training = self._program is not None and self._program.is_training and not self._session.crashing
-        is_held = is_training and not self._is_stopped
+        should_defer = is_training and not self._is_stopped
         if not self._held:
-            self._held_s, self._held_word, self._is_due = time.monotonic(), self._word(DELIVERY_AT), False
+            now_s = time.monotonic()
+            self._held_word = self._word(DELIVERY_AT)
+            self._held_s = now_s
+            self._is_due = False
         self._held.setdefault(number, action)
-        if is_held:
+
+        if should_defer:
             self._report(number, is_held=True)
             os.write(self._write, b"\0")
         else:
@@ -205,7 +228,9 @@ class Signals:
         self._is_delivering = True
         try:
             while self._held:
-                number = next((n for n, action in self._held.items() if callable(action)), next(iter(self._held)))
+                with_handler = (number for number, action in self._held.items() if callable(action))
+                oldest = next(iter(self._held))
+                number = next(with_handler, oldest)
                 self._act(number, self._held.pop(number), frame)
         finally:
             self._is_delivering = False
@@ -228,11 +253,14 @@ class Signals:
         self._program = None
         self._held = {}
         atexit.unregister(self._report_wakeups)
-        if (descriptor := signal.set_wakeup_fd(-1)) != self._write:
-            signal.set_wakeup_fd(descriptor)
+        wakeup_fd = signal.set_wakeup_fd(-1)
+        if wakeup_fd != self._write:
+            signal.set_wakeup_fd(wakeup_fd)
+
         for number in _WATCHED:
-            if type(holder := signal.getsignal(number)) is _Holder:
-                signal.signal(number, holder.action)
+            handler = signal.getsignal(number)
+            if type(handler) is _Holder:
+                signal.signal(number, handler.action)
             inherited[number] = signal.getsignal(number)
 
     # -- any thread ----------------------------------------------------------------------------------------------------
@@ -240,7 +268,9 @@ class Signals:
     def _report(self, number: int, *, is_held: bool = False, is_unseen: bool = False) -> None:
         if is_unseen:
             self._unseen = self._unseen | {number}
-        self._got, self._got_at = self._got if is_held else self._got | {number}, self._session.step
+        self._got_at = self._session.step
+        if not is_held:
+            self._got = self._got | {number}
         self._session.send(GotSignal(signal.Signals(number).name, is_held))
 
     def _report_wakeups(self) -> bytes:
@@ -258,18 +288,25 @@ class Signals:
         poller = select.poll()
         due_s = 0.0
         poller.register(self._read, select.POLLIN)
-        while not any(event != select.POLLIN for _, event in poller.poll(_POLL_S * 1000 if self._held else None)):
+        while True:
+            timeout_ms = _POLL_S * 1000 if self._held else None
+            if any(event != select.POLLIN for _, event in poller.poll(timeout_ms)):
+                return
             numbers = self._report_wakeups()
-            held = list(self._held.values())
+            deferred_actions = list(self._held.values())
             now_s = time.monotonic()
-            holder = signal.getsignal(signal.SIGTERM)
-            is_fatal = signal.SIGTERM in numbers and type(holder) is _Holder and not callable(holder.action)
-            if is_fatal and self._is_stopped and not (any(map(callable, held)) or self._is_delivering):
-                self._act(signal.SIGTERM, signal.SIG_DFL, None)
-            if not held or self._word(DELIVERY_AT) == self._held_word:
+
+            handler = signal.getsignal(signal.SIGTERM)
+            is_fatal = signal.SIGTERM in numbers and type(handler) is _Holder and not callable(handler.action)
+            if is_fatal and self._is_stopped:
+                is_handler_pending = any(map(callable, deferred_actions)) or self._is_delivering
+                if not is_handler_pending:
+                    self._act(signal.SIGTERM, signal.SIG_DFL, None)
+
+            if not deferred_actions or self._word(DELIVERY_AT) == self._held_word:
                 due_s = now_s + FORWARD_S
-            is_over = now_s >= min(due_s, self._held_s + HOLD_S) or self._is_stopped
-            if held and is_over and not self._is_due:
+            should_deliver = now_s >= min(due_s, self._held_s + HOLD_S) or self._is_stopped
+            if deferred_actions and should_deliver and not self._is_due:
                 self._is_due = True
                 signal.pthread_kill(threading.main_thread().ident or 0, _DUE)
 
@@ -280,14 +317,18 @@ _getsignal: Callable[[int], Action] = vars(signal)["_signal"].getsignal
 
 def _set_in_libc(number: int, action: int) -> None:
     """Set what the kernel does, from any thread, without a change of what Python shows."""
-    handle = ctypes.CDLL(None).signal
-    handle.argtypes = (ctypes.c_int, ctypes.c_void_p)
-    handle.restype = ctypes.c_void_p
-    handle(number, int(action))
+    libc_signal = ctypes.CDLL(None).signal
+    libc_signal.argtypes = (ctypes.c_int, ctypes.c_void_p)
+    libc_signal.restype = ctypes.c_void_p
+    libc_signal(number, int(action))
 
 
 def is_among(number: int, *masks: bytes) -> bool:
     """Return whether the kernel lists a signal as caught (``SigCgt``) or ignored (``SigIgn``) by this process."""
     with contextlib.suppress(OSError), open("/proc/self/status", "rb") as status:
-        return any(int(line.split()[1], 16) >> number - 1 & 1 for line in status if line.startswith(masks))
+        for line in status:
+            if line.startswith(masks):
+                mask = int(line.split()[1], 16)
+                if mask & (1 << (number - 1)):
+                    return True
     return False

@@ -71,11 +71,15 @@ def part_of(frame: FrameType | None) -> str:
     while frame is not None:
         name = f"{frame.f_globals.get('__name__')}:{frame.f_code.co_name}"
         frame = frame.f_back
-        for part, beginnings in _CLEAR.items():
-            if name.startswith(beginnings):
-                return part
+        for category, prefixes in _CLEAR.items():
+            if name.startswith(prefixes):
+                return category
         names.append(name)
-    return next((part for part, of in _ELSE.items() if any(name.startswith(of) for name in names)), "other")
+
+    for category, prefixes in _ELSE.items():
+        if any(name.startswith(prefixes) for name in names):
+            return category
+    return "other"
 
 
 class StartParts:
@@ -97,13 +101,13 @@ class StartParts:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
     def _look(self) -> None:
-        last_s = self._began_s
-        while not self._is_over and last_s < self._began_s + MAX_S:
-            time.sleep(max(MIN_PAUSE_S, PAUSE_SHARE * (last_s - self._began_s)))
-            part = part_of(current_frames().get(self._main))
+        last_sample_s = self._began_s
+        while not self._is_over and last_sample_s < self._began_s + MAX_S:
+            time.sleep(max(MIN_PAUSE_S, PAUSE_SHARE * (last_sample_s - self._began_s)))
+            category = part_of(current_frames().get(self._main))
             now_s = time.monotonic()
-            self._spent[part] = self._spent.get(part, 0.0) + now_s - last_s
-            last_s = now_s
+            self._spent[category] = self._spent.get(category, 0.0) + now_s - last_sample_s
+            last_sample_s = now_s
 
     def at_step(self) -> None:
         """Report the parts, after the first step."""

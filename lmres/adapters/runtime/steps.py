@@ -38,21 +38,21 @@ _layers: weakref.WeakSet[Callable[..., object]] = weakref.WeakSet()
 
 def around_steps(make: Callable[[Any], Any]) -> None:
     """Put ``make(step)`` in the place of each optimizer's ``step``, inside the hooks that torch adds to it."""
-    hooked = Optimizer.profile_hook_step
+    add_torch_hooks = Optimizer.profile_hook_step
 
     def wrap(step: Callable[..., object]) -> object:
-        layer = patches.layer(step, make(step))
-        _layers.add(layer)
-        return hooked(layer)
+        wrapper = patches.layer(step, make(step))
+        _layers.add(wrapper)
+        return add_torch_hooks(wrapper)
 
-    with_ours = patches.layer(hooked, wrap)
-    patches.put(table.OPTIMIZERS, Optimizer, "profile_hook_step", staticmethod(with_ours))
-    for kind in subclasses(Optimizer):  # an import for a warm start may have used one already
-        if getattr(vars(kind).get("step"), "hooked", False):
-            plain = inspect.unwrap(vars(kind)["step"].__wrapped__, stop=lambda each: each not in _layers)
-            step = with_ours(plain)
+    add_all_hooks = patches.layer(add_torch_hooks, wrap)
+    patches.put(table.OPTIMIZERS, Optimizer, "profile_hook_step", staticmethod(add_all_hooks))
+    for cls in subclasses(Optimizer):  # an import for a warm start may have used one already
+        if getattr(vars(cls).get("step"), "hooked", False):
+            unwrapped = inspect.unwrap(vars(cls)["step"].__wrapped__, stop=lambda function: function not in _layers)
+            step = add_all_hooks(unwrapped)
             step.hooked = True
-            patches.put(table.INHERITED_STEPS, kind, "step", step)
+            patches.put(table.INHERITED_STEPS, cls, "step", step)
 
 
 class Rounds:
@@ -111,18 +111,18 @@ class StepCounter:
 
     def reached(self, step: int) -> None:
         """Record that ``step`` steps are complete, one more than before."""
-        moment = time.monotonic_ns()
-        self._rise(step, moment)
-        COUNTERS.pack_into(self._session.page, COUNTERS_AT, step, moment)
+        now_ns = time.monotonic_ns()
+        self._rise(step, now_ns)
+        COUNTERS.pack_into(self._session.page, COUNTERS_AT, step, now_ns)
 
     def stepped(self, optimizer: object) -> None:
         """Record that an optimizer has completed a step."""
         if graphs.with_replays(lambda: self.stepped(optimizer)) or self._is_led:
             return
-        moment = time.monotonic_ns()
+        now_ns = time.monotonic_ns()
         if self._rounds.add(id(optimizer)):
-            self._rise(self._rounds.count, moment)
-        COUNTERS.pack_into(self._session.page, COUNTERS_AT, self._step, moment)
+            self._rise(self._rounds.count, now_ns)
+        COUNTERS.pack_into(self._session.page, COUNTERS_AT, self._step, now_ns)
 
     def _counting(self, original: Callable[..., object]) -> Callable[..., object]:
         """Wrap a ``step``. A global post-step hook would be traced with a compiled step, and add graph breaks."""
@@ -144,8 +144,12 @@ class StepCounter:
         session = self._session
         if not session.attached:
             return
-        if time.monotonic() >= self._next_look_s and not NOTE.unpack_from(session.page, SAVES_AT)[0]:
-            self._report_open_files()  # not while another thread saves
+
+        if time.monotonic() >= self._next_look_s:
+            (active_saves,) = NOTE.unpack_from(session.page, SAVES_AT)
+            if not active_saves:
+                self._report_open_files()  # not while another thread saves
+
         if self._made == 1:
             FIRST.pack_into(session.page, FIRST_AT, moment)
             session.send(FirstStep(step))
@@ -155,12 +159,15 @@ class StepCounter:
 
     def _report_open_files(self) -> None:
         """Report the files that the program keeps open, if they have changed."""
-        began_s = time.monotonic()
-        work_s = time.thread_time()
-        found = KeptOpen(frozenset(map(checksum, written_files(os.getpid())[:MAX_KEPT_OPEN])))
-        self._next_look_s = began_s + max(_LEAST_PAUSE_S, _PAUSE_FACTOR * (time.thread_time() - work_s))
-        if found != self._kept_open and self._session.send(found):
-            self._kept_open = found
+        start_s = time.monotonic()
+        start_cpu_s = time.thread_time()
+        paths = written_files(os.getpid())[:MAX_KEPT_OPEN]
+        message = KeptOpen(frozenset(map(checksum, paths)))
+        scan_cpu_s = time.thread_time() - start_cpu_s
+        self._next_look_s = start_s + max(_LEAST_PAUSE_S, _PAUSE_FACTOR * scan_cpu_s)
+
+        if message != self._kept_open and self._session.send(message):
+            self._kept_open = message
 
 
 patches.untraced(StepCounter.stepped.__code__, all_below=True)

@@ -17,12 +17,16 @@ class _Tasks(dict[object, object]):
         return next(reversed(self.values()), self._spare)
 
     def __delitem__(self, number: object) -> None:
-        self.pop(number if number in self else next(reversed(self), None), None)
+        if number not in self:
+            number = next(reversed(self), None)
+        self.pop(number, None)
 
 
 def accept_old_tasks(found: Iterable[Any]) -> None:
     """``found``: the objects that the program holds."""
-    kind: Any = getattr(sys.modules.get("rich.progress"), "Progress", None)
-    for each in found if kind is not None else ():
-        if issubclass(type(each), kind) and type(getattr(each, "_tasks", None)) is dict:
-            each._tasks = _Tasks(each)
+    progress_class: Any = getattr(sys.modules.get("rich.progress"), "Progress", None)
+    if progress_class is None:
+        return
+    for value in found:
+        if issubclass(type(value), progress_class) and type(getattr(value, "_tasks", None)) is dict:
+            value._tasks = _Tasks(value)

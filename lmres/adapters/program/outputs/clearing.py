@@ -34,7 +34,8 @@ _CHECKPOINTS = (".pt", ".pth", ".ckpt", ".safetensors", ".distcp")
 
 def patch_os(row: table.Patch, name: str, call: Callable[..., object]) -> None:
     """Let ``call`` get a function of ``os`` and its arguments. In Python 3.10 ``pathlib`` has them too."""
-    patched = functools.wraps(original := getattr(os, name))(functools.partial(call, original))
+    original = getattr(os, name)
+    patched = functools.wraps(original)(functools.partial(call, original))
     for owner in (os, getattr(pathlib, "_normal_accessor", None)):
         if hasattr(owner, name):
             patches.put(row, owner, name, patched)
@@ -42,58 +43,70 @@ def patch_os(row: table.Patch, name: str, call: Callable[..., object]) -> None:
 
 def spare(engine: Memory, is_in_set_up: Callable[[], bool]) -> None:
     """Patch the functions until the sandbox ends."""
-    files: set[Path] = set()
-    folders: set[Path] = set()
-    cleared: set[Path] = set()
+    kept_files: set[Path] = set()
+    kept_dirs: set[Path] = set()
+    cleared_dirs: set[Path] = set()
 
-    def is_result(path: Path) -> bool:
-        if path in files or path.suffix in _DATABASES or not places.is_of_loop(engine, path) or path.is_symlink():
+    def intercept_unlink(path: Path) -> bool:
+        if path in kept_files or path.suffix in _DATABASES or not places.is_of_loop(engine, path) or path.is_symlink():
             return False
         if not path.is_file() or path.stat().st_size < MIN_BYTES:
             return False
         is_lost = re.search(r"\d", path.parent.name + path.name) and engine.is_lost(str(path))
         if is_lost and not ("tfevents" in path.name or places.is_text(path)):
             return False
-        if not files:
-            say(f"lmres: the set-up removes files that the loop has written, such as {path}. They stay")
-        files.add(path)
-        folders.update(path.parents)
+
+        if not kept_files:
+            say(f"lmres: the setup code tried to delete earlier training output, such as {path}; keeping it")
+        kept_files.add(path)
+        kept_dirs.update(path.parents)
         return True
 
-    def is_cleared(path: Path) -> bool:
-        cleared.update({path} & folders)
-        return path in folders
+    def intercept_rmdir(path: Path) -> bool:
+        if path not in kept_dirs:
+            return False
+        cleared_dirs.add(path)
+        return True
 
-    def is_made(path: Path) -> bool:
+    def intercept_mkdir(path: Path) -> bool:
         """What the set-up has made again is no longer its to replace."""
-        was_cleared = path in cleared
-        cleared.discard(path)
+        was_cleared = path in cleared_dirs
+        cleared_dirs.discard(path)
         return was_cleared
 
-    def skip(
-        is_skipped: Callable[[Path], bool], original: Callable[..., object], path: str, *args: object, **kwargs: Any
+    def call_unless_intercepted(
+        intercept: Callable[[Path], bool], original: Callable[..., object], path: str, *args: object, **kwargs: Any
     ) -> None:
-        if not (is_in_set_up() and is_skipped(_named(path, kwargs.get("dir_fd")))):
-            original(path, *args, **kwargs)
+        if is_in_set_up() and intercept(_named(path, kwargs.get("dir_fd"))):
+            return
+        original(path, *args, **kwargs)
 
     def move(original: Callable[..., object], src: str, dst: str, **kwargs: Any) -> None:
-        if is_in_set_up() and (target := _named(dst, kwargs.get("dst_dir_fd"))) in cleared:
-            inside = {path for path in folders if path.is_relative_to(target)}
-            folders.difference_update(inside)
-            cleared.difference_update(inside)
-            shutil.rmtree(target, ignore_errors=True)
+        if is_in_set_up():
+            target = _named(dst, kwargs.get("dst_dir_fd"))
+            if target in cleared_dirs:
+                subdirs = {path for path in kept_dirs if path.is_relative_to(target)}
+                kept_dirs.difference_update(subdirs)
+                cleared_dirs.difference_update(subdirs)
+                shutil.rmtree(target, ignore_errors=True)
         original(src, dst, **kwargs)
 
-    skipped = {"remove": is_result, "unlink": is_result, "rmdir": is_cleared, "mkdir": is_made}
-    for name, is_skipped in skipped.items():
-        patch_os(table.SANDBOX, name, functools.partial(skip, is_skipped))
+    interceptors = {
+        "remove": intercept_unlink,
+        "unlink": intercept_unlink,
+        "rmdir": intercept_rmdir,
+        "mkdir": intercept_mkdir,
+    }
+    for name, intercept in interceptors.items():
+        patch_os(table.SANDBOX, name, functools.partial(call_unless_intercepted, intercept))
     for name in ("rename", "replace"):
         patch_os(table.SANDBOX, name, move)
 
 
 def _named(path: str, folder: int | None) -> Path:
-    full = Path("" if folder is None else f"/proc/self/fd/{folder}", os.fsdecode(path))
-    return full.parent.resolve() / full.name
+    base = "" if folder is None else f"/proc/self/fd/{folder}"
+    full_path = Path(base, os.fsdecode(path))
+    return full_path.parent.resolve() / full_path.name
 
 
 class _Entries(contextlib.nullcontext[Any]):
@@ -113,38 +126,42 @@ class _Entries(contextlib.nullcontext[Any]):
 
 def hide(is_of_loop: Callable[[Path], bool], is_in_set_up: Callable[[], bool]) -> None:
     """Hide the loop's checkpoints and their folders, until the patch ``table.HIDING`` is removed."""
-    made = {Path.cwd(), *Path.cwd().parents}
+    visible_dirs = {Path.cwd(), *Path.cwd().parents}
 
     def is_hidden(path: Path) -> bool:
-        if path in made or not is_of_loop(path):
+        if path in visible_dirs or not is_of_loop(path):
             return False
         has_checkpoint = path.suffix in _CHECKPOINTS
-        for each in path.rglob("*") if path.is_dir() else ():
-            if not is_of_loop(each):
-                return False
-            has_checkpoint |= each.suffix in _CHECKPOINTS
+        if path.is_dir():
+            for entry in path.rglob("*"):
+                if not is_of_loop(entry):
+                    return False
+                has_checkpoint |= entry.suffix in _CHECKPOINTS
         return has_checkpoint
 
     def patched(name: str, original: Callable[..., Any], path: Any = ".", *args: object, **kwargs: object) -> object:
-        given = functools.partial(original, path, *args, **kwargs)
+        call_original = functools.partial(original, path, *args, **kwargs)
         caller = sys._getframe(1)
         while caller.f_back is not None and module_of(caller).partition(".")[0] in sys.stdlib_module_names:
             caller = caller.f_back
-        is_named = isinstance(path, (str, os.PathLike)) and kwargs.get("dir_fd") is None
-        if not is_named or module_of(caller).startswith("lmres.") or not is_in_set_up():
-            return given()
+        is_plain_path = isinstance(path, (str, os.PathLike)) and kwargs.get("dir_fd") is None
+        if not is_plain_path or module_of(caller).startswith("lmres.") or not is_in_set_up():
+            return call_original()
+
         path = Path(path).absolute()
         if name == "listdir":
-            return [each for each in given() if not is_hidden(path / each)]
+            return [entry for entry in call_original() if not is_hidden(path / entry)]
         if name == "scandir":
-            return _Entries([each for each in given() if not is_hidden(path / each.name)])
+            return _Entries([entry for entry in call_original() if not is_hidden(path / entry.name)])
         if name == "mkdir":
             if is_hidden(path) or (is_hidden(path.parent) and path.is_dir()):
-                made.update((path, *path.parents))
+                visible_dirs.update((path, *path.parents))
                 return None
-        elif is_hidden(path) or (path not in made and is_hidden(path.parent)):  # as ``latest`` is
-            raise FileNotFoundError(errno.ENOENT, "lmres hides the checkpoints from this set-up", str(path))
-        return given()
+        elif is_hidden(path) or (path not in visible_dirs and is_hidden(path.parent)):  # as ``latest`` is
+            raise FileNotFoundError(
+                errno.ENOENT, "lmres hides the checkpoints from the setup code while resuming", str(path)
+            )
+        return call_original()
 
     for name in ("stat", "lstat", "listdir", "scandir", "mkdir"):
         patch_os(table.HIDING, name, functools.partial(patched, name))

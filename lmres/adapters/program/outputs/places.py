@@ -56,123 +56,160 @@ PREFIX = ".lmres-"
 
 def note_loop(engine: Memory) -> None:
     """Note that the program's loop begins, or goes on."""
-    now = dividing_time()
-    engine.learned.setdefault(LOOP_BEGAN, now)
+    now_s = dividing_time()
+    engine.learned.setdefault(LOOP_BEGAN, now_s)
+
     # Variables that the running files of the program do not name are none of its outputs. Other values may be secrets.
-    files = {each.f_code.co_filename for each in stack(sys._getframe())}
+    files = {frame.f_code.co_filename for frame in stack(sys._getframe())}
     source = "".join(line for file in filter(is_program, files) for line in linecache.getlines(file))
-    named = set(re.findall(r"""["'](?!LMRES_|LM_RESILIENCY_|TORCHELASTIC_)(\w+)["']""", source))
+    quoted_names = set(re.findall(r"""["'](?!LMRES_|LM_RESILIENCY_|TORCHELASTIC_)(\w+)["']""", source))
     engine.learned[ENVIRONMENT] = {
-        name: value
-        for name, value in os.environ.items()
-        if name in named and os.path.lexists(os.path.dirname(value.rstrip("/")).rstrip("/") or value)  # noqa: PTH120
+        name: value for name, value in os.environ.items() if name in quoted_names and _looks_like_path(value)
     }
     engine.learned[WORKING_FOLDERS] = _working_folders()
+
     if engine.lost_times:
-        engine.learned[SET_UPS] = [*engine.learned.get(SET_UPS, ()), (engine.lost_times[-1][1], now)][-MAX_SET_UPS:]
+        _, restart_s = engine.lost_times[-1]
+        setup_intervals = [*engine.learned.get(SET_UPS, ()), (restart_s, now_s)]
+        engine.learned[SET_UPS] = setup_intervals[-MAX_SET_UPS:]
+
+
+def _looks_like_path(value: str) -> bool:
+    parent = os.path.dirname(value.rstrip("/")).rstrip("/")  # noqa: PTH120
+    return os.path.lexists(parent or value)
 
 
 def _working_folders() -> list[str]:
-    present = os.path.realpath("/proc/self/cwd")
-    return [getattr(agent_link.current(), "start_folder", present), present]
+    cwd = os.path.realpath("/proc/self/cwd")
+    return [getattr(agent_link.current(), "start_folder", cwd), cwd]
 
 
 def coming_folders(graph: Graph) -> list[str]:
     """Return the folders that the set-up has named and not made. A logger may make its own at its first use."""
-    named = (pair for node in graph for pair in zip(node.names, node.values, strict=True))
-    found = {value for name, value in named if type(value) is str and "/" in value and name.endswith(("dir", "folder"))}
-    return [each for each in sorted(found)[:MAX_FILES] if not os.path.lexists(each)]
+    paths = set()
+    for node in graph:
+        for name, value in zip(node.names, node.values, strict=True):
+            if type(value) is str and "/" in value and name.endswith(("dir", "folder")):
+                paths.add(value)
+    return [path for path in sorted(paths)[:MAX_FILES] if not os.path.lexists(path)]
 
 
 def note_folders(engine: Memory, coming: list[str]) -> None:
     """Note those that exist by now, and take them off the list."""
-    for each in [each for each in coming if os.path.isdir(each)]:  # noqa: PTH112
-        coming.remove(each)
-        engine.learned[FOLDERS] = sorted({*engine.learned.get(FOLDERS, ()), each})
+    created = [path for path in coming if os.path.isdir(path)]  # noqa: PTH112
+    for path in created:
+        coming.remove(path)
+        engine.learned[FOLDERS] = sorted({*engine.learned.get(FOLDERS, ()), path})
 
 
 def is_of_loop(engine: Memory, path: str | Path) -> bool:
     """Return whether a file was last written while the loop of an earlier process ran."""
     try:
-        written = os.lstat(path).st_mtime
+        modified_s = os.lstat(path).st_mtime
     except (OSError, ValueError):
         return False
-    set_ups = [*engine.learned.get(SET_UPS, ()), *((began, math.inf) for _, began in engine.lost_times[-1:])]
-    return engine.learned.get(LOOP_BEGAN, math.inf) <= written and not any(a <= written < b for a, b in set_ups)
+    if modified_s < engine.learned.get(LOOP_BEGAN, math.inf):
+        return False
+
+    setup_intervals = list(engine.learned.get(SET_UPS, ()))
+    if engine.lost_times:
+        _, restart_s = engine.lost_times[-1]
+        setup_intervals.append((restart_s, math.inf))
+    return not any(start_s <= modified_s < end_s for start_s, end_s in setup_intervals)
 
 
 def written_files() -> list[str]:
     """Return the files that this process has open for writing, beside its standard output and those of lmres."""
-    found = []
-    ours = os.environ.get("LMRES_STATE_DIR") or "\0"
-    standard = {os.path.realpath(f"/proc/self/fd/{number}") for number in (1, 2)}  # libraries duplicate them
-    for number in sorted(map(int, os.listdir("/proc/self/fd"))):  # noqa: PTH208
+    paths = []
+    state_dir = os.environ.get("LMRES_STATE_DIR")
+    stdio_paths = {os.path.realpath(f"/proc/self/fd/{fd}") for fd in (1, 2)}  # libraries duplicate them
+    for fd in sorted(map(int, os.listdir("/proc/self/fd"))):  # noqa: PTH208
         with contextlib.suppress(OSError):
-            status, path = os.fstat(number), os.readlink(f"/proc/self/fd/{number}")  # noqa: PTH115
-            is_written = fcntl.fcntl(number, fcntl.F_GETFL) & (os.O_WRONLY | os.O_RDWR)
-            is_programs = path not in standard and not path.startswith(ours)
-            if is_written and is_programs and stat.S_ISREG(status.st_mode) and status.st_nlink:
-                found.append(os.path.relpath(path) if Path(path).is_relative_to(Path.cwd()) else path)
-    return found[:MAX_FILES]
+            status = os.fstat(fd)
+            path = os.readlink(f"/proc/self/fd/{fd}")  # noqa: PTH115
+            if path in stdio_paths or (state_dir and path.startswith(state_dir)):
+                continue
+            is_writable = fcntl.fcntl(fd, fcntl.F_GETFL) & (os.O_WRONLY | os.O_RDWR)
+            if is_writable and stat.S_ISREG(status.st_mode) and status.st_nlink:
+                if Path(path).is_relative_to(Path.cwd()):
+                    path = os.path.relpath(path)
+                paths.append(path)
+    return paths[:MAX_FILES]
 
 
 def renames(engine: Memory, names: Mapping[str, str], known: Collection[str] = ()) -> dict[str, str]:
     """Return those pairs of an old and a new text that name a new place, the longest first. ``known``: new places that
     another rank may be filling already."""
     paths = {old: os.environ.get(name, old) for name, old in engine.learned.get(ENVIRONMENT, {}).items()}
-    start, present = _working_folders()
-    earlier_start, earlier = engine.learned.get(WORKING_FOLDERS, (start, present))
-    if start == earlier_start:  # the program itself has changed into another folder, as Hydra does
-        paths[earlier] = present
-    names = {**{old: new for old, new in paths.items() if old != new}, **names}
-    found = [(old, new) for old, new in names.items() if len(old) >= MIN_NAME and new]
-    found = [(old, new) for old, new in found if new in known or not _was_used(engine, new)]
-    return dict(sorted(found, key=lambda pair: -len(pair[0])))
+    start_dir, cwd = _working_folders()
+    old_start_dir, old_cwd = engine.learned.get(WORKING_FOLDERS, (start_dir, cwd))
+    if start_dir == old_start_dir:  # the program itself has changed into another folder, as Hydra does
+        paths[old_cwd] = cwd
+
+    candidates = {old: new for old, new in paths.items() if old != new}
+    candidates.update(names)
+    moves = {}
+    for old in sorted(candidates, key=len, reverse=True):
+        new = candidates[old]
+        if len(old) < MIN_NAME or not new:
+            continue
+        if new in known or not _was_used(engine, new):
+            moves[old] = new
+    return moves
 
 
 def _was_used(engine: Memory, path: str) -> bool:
-    inside = Path(path).iterdir() if os.path.isdir(path) else ()  # noqa: PTH112
-    return is_of_loop(engine, path) or any(is_of_loop(engine, each) for each in inside)
+    entries = Path(path).iterdir() if os.path.isdir(path) else ()  # noqa: PTH112
+    return is_of_loop(engine, path) or any(is_of_loop(engine, entry) for entry in entries)
 
 
 def complete(engine: Memory, names: Mapping[str, str], then: Sequence[str], now: Sequence[str]) -> None:
     """Copy the earlier outputs. ``names``: from ``renames``. ``then``, ``now``: ``written_files`` of both set-ups."""
-    pairs, copied = dict(_pairs(names, then, now)) if engine.lost_times else {}, 0  # the times tell what to copy
+    pairs = {}
+    if engine.lost_times:  # the times tell what to copy
+        pairs = dict(_pairs(names, then, now))
+
+    num_copied = 0
     for old, new in sorted(pairs.items()):
         try:
-            copied += _copy(engine, old, new)
+            num_copied += _copy(engine, old, new)
         except OSError as error:
             say(f"lmres: cannot copy the earlier output from {old} to {new}: {error}. Training continues")
             break
-    engine.learned[FOLDERS] = [names.get(each, each) for each in engine.learned.get(FOLDERS, ())]
-    for each in engine.learned[
-        FOLDERS
-    ]:  # this disk may lack them, and the restored program knows that it has made them
+
+    engine.learned[FOLDERS] = [names.get(folder, folder) for folder in engine.learned.get(FOLDERS, ())]
+    # this disk may lack them, and the restored program knows that it has made them
+    for folder in engine.learned[FOLDERS]:
         with contextlib.suppress(OSError):  # the program meets that error itself
-            Path(each).mkdir(parents=True, exist_ok=True)
+            Path(folder).mkdir(parents=True, exist_ok=True)
+
     tensorboard.follow(engine, pairs)
-    if copied:
+    if num_copied:
         old, new = min(pairs.items())
-        say(f"lmres: the program writes to a new place: earlier files were copied ({copied}), from {old} to {new}")
+        say(f"lmres: the program's output path changed: earlier files were copied ({num_copied}), from {old} to {new}")
 
 
 def _pairs(names: Mapping[str, str], then: Sequence[str], now: Sequence[str]) -> Iterator[tuple[Path, Path]]:
-    gone = [each for each in then if each not in now]
-    found = list(names.items())
-    for new in (each for each in now if each not in then):
-        for old in difflib.get_close_matches(new, gone, 1, 0.5):
-            gone.remove(old)
-            found.append((old, new) if "tfevents" not in new else (str(Path(old).parent), str(Path(new).parent)))
-    folders = {Path(), *(Path(old).parent for old, _ in found)}
-    for old, new in list(found):  # a time or a number may be only a part of several names
-        entries = (each for folder in folders if folder.is_dir() for each in folder.iterdir() if "/" not in old)
-        found += [
-            (str(each), str(each.with_name(each.name.replace(old, new))))
-            for each in entries
-            if old in each.name and "/" not in new
-        ]
-    for pair in found:
-        old_path, new_path = (Path(os.path.abspath(each)) for each in pair)  # noqa: PTH100
+    unmatched = [path for path in then if path not in now]
+    moves = list(names.items())
+    for new in now:
+        if new in then:
+            continue
+        for old in difflib.get_close_matches(new, unmatched, n=1, cutoff=0.5):
+            unmatched.remove(old)
+            if "tfevents" in new:
+                moves.append((str(Path(old).parent), str(Path(new).parent)))
+            else:
+                moves.append((old, new))
+
+    folders = {Path(), *(Path(old).parent for old, _ in moves)}
+    for old, new in list(moves):  # a time or a number may be only a part of several names
+        if "/" not in old and "/" not in new:
+            moves += _substitute_in_names(folders, old, new)
+
+    for old, new in moves:
+        old_path = Path(os.path.abspath(old))  # noqa: PTH100
+        new_path = Path(os.path.abspath(new))  # noqa: PTH100
         while old_path.name == new_path.name and old_path.name:
             old_path = old_path.parent
             new_path = new_path.parent
@@ -180,36 +217,58 @@ def _pairs(names: Mapping[str, str], then: Sequence[str], now: Sequence[str]) ->
             yield old_path, new_path
 
 
+def _substitute_in_names(folders: Collection[Path], old: str, new: str) -> Iterator[tuple[str, str]]:
+    for folder in folders:
+        if not folder.is_dir():
+            continue
+        for entry in folder.iterdir():
+            if old in entry.name:
+                renamed = entry.with_name(entry.name.replace(old, new))
+                yield str(entry), str(renamed)
+
+
 def _copy(engine: Memory, old: Path, new: Path) -> int:
     """Copy what is missing, unless another rank does. Return the number of files."""
     if not any(_missing(engine, old, new)):
         return 0
-    with _turn(old, new if old.is_dir() else new.parent) as is_mine:
-        work = list(_missing(engine, old, new)) if is_mine else []
-        for copy, source, target in work:
+
+    target_dir = new if old.is_dir() else new.parent
+    with _turn(old, target_dir) as should_copy:
+        if not should_copy:
+            return 0
+        operations = list(_missing(engine, old, new))
+        for copy, source, target in operations:
             copy(source, target)
-    if is_mine and old.is_dir():
+
+    if old.is_dir():
         _copy_folder(old, new)
-    return sum(copy is not _copy_folder for copy, _, _ in work)
+    return sum(1 for copy, _, _ in operations if copy is not _copy_folder)
 
 
 def _missing(engine: Memory, old: Path, new: Path) -> Iterator[tuple[Callable[[Path, Path], None], Path, Path]]:
     """Yield what must be done, each with its source and its target."""
-    began = engine.learned.get(LOOP_BEGAN, 0)
-    is_input = new.is_dir() and any(each.is_file() and each.lstat().st_ctime < began for each in new.iterdir())
+    loop_start_s = engine.learned.get(LOOP_BEGAN, 0)
+    is_input = new.is_dir() and any(
+        entry.is_file() and entry.lstat().st_ctime < loop_start_s for entry in new.iterdir()
+    )
     for source in _walk(old):
-        name = source.relative_to(old)
-        then = source.lstat()
-        target = new / name
-        is_folder = stat.S_ISDIR(then.st_mode)
-        is_numbered = re.search(r"\d", str(name)) and "tfevents" not in source.name
+        relative_path = source.relative_to(old)
+        source_stat = source.lstat()
+        target = new / relative_path
+        is_folder = stat.S_ISDIR(source_stat.st_mode)
+        is_numbered = re.search(r"\d", str(relative_path)) and "tfevents" not in source.name
         if not os.path.lexists(target):
             is_lost = is_numbered and engine.is_lost(str(source)) and source.suffix not in _LOGS
-            if then.st_mtime >= began and not (is_lost or is_input or source.name.endswith("lock")):
-                yield _copy_folder if is_folder else copy_file, source, target
-        elif stat.S_ISREG(then.st_mode) and target.is_file() and is_of_loop(engine, source):
-            is_of_set_up = target.stat().st_mtime >= engine.lost_times[-1][1]
-            if is_of_set_up and _shared_bytes(source, target) < then.st_size and is_text(source):
+            if source_stat.st_mtime < loop_start_s or is_lost or is_input or source.name.endswith("lock"):
+                continue
+            if is_folder:
+                yield _copy_folder, source, target
+            else:
+                yield copy_file, source, target
+        elif stat.S_ISREG(source_stat.st_mode) and target.is_file() and is_of_loop(engine, source):
+            _, restart_s = engine.lost_times[-1]
+            is_from_setup = target.stat().st_mtime >= restart_s
+            if is_from_setup and _shared_bytes(source, target) < source_stat.st_size and is_text(source):
                 yield _put_before, source, target
 
 
@@ -222,9 +281,10 @@ def _walk(old: Path) -> Iterator[Path]:
     """Yield the files, and each folder after its files."""
     mark_progress()
     is_folder = old.is_dir() and not old.is_symlink()
-    for each in sorted(old.iterdir()) if is_folder else ():
-        if not each.name.startswith(PREFIX):
-            yield from _walk(each)
+    if is_folder:
+        for entry in sorted(old.iterdir()):
+            if not entry.name.startswith(PREFIX):
+                yield from _walk(entry)
     if is_folder or old.is_file() or old.is_symlink():
         yield old
 
@@ -239,8 +299,9 @@ def _turn(old: Path, folder: Path) -> Iterator[bool]:
     with path.open("a+b") as lock:
         is_first = True
         while True:
+            lock_mode = fcntl.LOCK_EX if is_first else fcntl.LOCK_SH
             try:
-                fcntl.flock(lock, (fcntl.LOCK_EX if is_first else fcntl.LOCK_SH) | fcntl.LOCK_NB)
+                fcntl.flock(lock, lock_mode | fcntl.LOCK_NB)
                 break
             except BlockingIOError:
                 is_first = False
@@ -258,59 +319,63 @@ def _copy_folder(old: Path, new: Path) -> None:
     """Create a folder, or finish it. It gets the time of the old one, because programs sort checkpoints by it."""
     new.mkdir(parents=True, exist_ok=True)
     with contextlib.suppress(PermissionError):  # it belongs to another user
-        os.utime(new, (old.stat().st_mtime,) * 2)
+        modified_s = old.stat().st_mtime
+        os.utime(new, (modified_s, modified_s))
 
 
 def copy_file(old: Path, new: Path) -> None:
     """Copy a file or a link with its times. It appears under its name when it is complete."""
     new.parent.mkdir(parents=True, exist_ok=True)
-    part = new.with_name(PREFIX + uuid.uuid4().hex)
+    temporary_path = new.with_name(PREFIX + uuid.uuid4().hex)
     try:
         if old.is_symlink():
-            part.symlink_to(old.readlink())
+            temporary_path.symlink_to(old.readlink())
             status = old.lstat()
-            os.utime(part, ns=(status.st_atime_ns, status.st_mtime_ns), follow_symlinks=False)
+            os.utime(temporary_path, ns=(status.st_atime_ns, status.st_mtime_ns), follow_symlinks=False)
         else:
-            with part.open("wb") as target:
+            with temporary_path.open("wb") as target:
                 target.writelines(_pieces(old))
-            shutil.copystat(old, part)
-        part.replace(new)
+            shutil.copystat(old, temporary_path)
+        temporary_path.replace(new)
     finally:
-        part.unlink(missing_ok=True)
+        temporary_path.unlink(missing_ok=True)
 
 
 def _shared_bytes(old: Path, new: Path) -> int:
     """Return the length of the lines with which both files begin."""
-    shared = 0
-    with old.open("rb") as earlier, new.open("rb") as later:
-        while (line := earlier.readline(PIECE_BYTES)) and later.read(len(line)) == line:
-            shared += len(line)
+    prefix_bytes = 0
+    with old.open("rb") as old_file, new.open("rb") as new_file:
+        while line := old_file.readline(PIECE_BYTES):
+            if new_file.read(len(line)) != line:
+                break
+            prefix_bytes += len(line)
     mark_progress()
-    return shared
+    return prefix_bytes
 
 
 def _put_before(old: Path, new: Path) -> None:
     """Put the lines of ``old`` before those of ``new``. Lines with which both begin, such as a header, stay once.
 
     The file is changed in place, because the program may have it open."""
-    with new.open("r+b") as later:
-        later.seek(_shared_bytes(old, new))
-        own = later.read()
+    with new.open("r+b") as new_file:
+        new_file.seek(_shared_bytes(old, new))
+        new_lines = new_file.read()
         # The file grows first: a full disk then destroys nothing, and other ranks append behind the moved lines.
-        later.seek(old.stat().st_size)
-        os.posix_fallocate(later.fileno(), 0, later.tell() + len(own))
-        later.write(own)
-        later.seek(0)
-        later.writelines(_pieces(old))
+        new_file.seek(old.stat().st_size)
+        os.posix_fallocate(new_file.fileno(), 0, new_file.tell() + len(new_lines))
+        new_file.write(new_lines)
+        new_file.seek(0)
+        new_file.writelines(_pieces(old))
 
 
 def _pieces(path: Path) -> Iterator[bytes]:
     with path.open("rb") as file:
-        while piece := file.read(PIECE_BYTES):
-            yield piece
+        while chunk := file.read(PIECE_BYTES):
+            yield chunk
             mark_progress()
 
 
 def mark_progress() -> None:
-    if (worker := agent_link.current()) is not None:
+    worker = agent_link.current()
+    if worker is not None:
         worker.mark_progress()

@@ -22,41 +22,50 @@ MAX_LOST_S = 600.0
 
 def allow(engine: Memory) -> None:
     """Patch the functions for the rest of this process."""
-    excused: set[str] = set()
-    captured, began = engine.lost_times[-1] if engine.lost_times else (0.0, 0.0)
-    end = time.time() + 2 * min(began - captured, MAX_LOST_S)
+    tolerated_paths: set[str] = set()
+    snapshot_s = 0.0
+    restart_s = 0.0
+    if engine.lost_times:
+        snapshot_s, restart_s = engine.lost_times[-1]
+    deadline_s = time.time() + 2 * min(restart_s - snapshot_s, MAX_LOST_S)
 
-    def is_removed(path: str, error: OSError) -> bool:
+    def was_already_removed(path: str, error: OSError) -> bool:
+        if error.errno != errno.ENOENT or time.time() >= deadline_s:
+            return False
         folder = Path(path).parent
-        return (
-            error.errno == errno.ENOENT and time.time() < end and folder.is_dir() and folder.stat().st_mtime > captured
-        )
+        return folder.is_dir() and folder.stat().st_mtime > snapshot_s
 
-    def is_created(path: str, error: OSError) -> bool:
+    def was_already_created(path: str, error: OSError) -> bool:
         if error.errno not in (errno.EEXIST, errno.ENOTEMPTY) or not engine.is_lost(path):
             return False
-        return all(engine.is_lost(str(each)) for each in Path(path).rglob("*"))
+        return all(engine.is_lost(str(entry)) for entry in Path(path).rglob("*"))
 
-    def patch(owner: object, name: str, place: int, is_repeated: Callable[[str, OSError], bool]) -> None:
+    def patch(owner: object, name: str, path_index: int, is_repeated: Callable[[str, OSError], bool]) -> None:
         original = getattr(owner, name)
 
         @functools.wraps(original)
-        def call(*args: Any, **kwargs: object) -> None:
+        def wrapper(*args: Any, **kwargs: object) -> None:
             try:
                 original(*args, **kwargs)
             except OSError as error:
-                is_named = len(args) > place and not any("fd" in name for name in kwargs)
-                path = os.path.abspath(os.fsdecode(args[place])) if is_named else ""  # noqa: PTH100
-                if not path or path in excused or not is_repeated(path, error):
+                is_plain_path = len(args) > path_index and not any("fd" in name for name in kwargs)
+                if not is_plain_path:
                     raise
-                excused.add(path)
-                if place:  # the new file or folder replaces the lost one
-                    (shutil.rmtree if Path(path).is_dir() and not Path(path).is_symlink() else os.unlink)(path)
+                path = os.path.abspath(os.fsdecode(args[path_index]))  # noqa: PTH100
+                if path in tolerated_paths or not is_repeated(path, error):
+                    raise
+
+                tolerated_paths.add(path)
+                if path_index > 0:  # the new file or folder replaces the lost one
+                    if Path(path).is_dir() and not Path(path).is_symlink():
+                        shutil.rmtree(path)
+                    else:
+                        os.unlink(path)  # noqa: PTH108
                     original(*args, **kwargs)
 
-        patches.put(table.REPEATS, owner, name, call)
+        patches.put(table.REPEATS, owner, name, wrapper)
 
     for owner, name in ((os, "remove"), (os, "unlink"), (shutil, "rmtree")):
-        patch(owner, name, 0, is_removed)
-    for name, place in (("mkdir", 0), ("rename", 1), ("replace", 1), ("link", 1), ("symlink", 1)):
-        patch(os, name, place, is_created)
+        patch(owner, name, 0, was_already_removed)
+    for name, path_index in (("mkdir", 0), ("rename", 1), ("replace", 1), ("link", 1), ("symlink", 1)):
+        patch(os, name, path_index, was_already_created)

@@ -14,7 +14,7 @@ import functools
 import os
 import socket
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -30,30 +30,35 @@ MAX_OTHER_BYTES = 1 << 20
 """Larger files of other writers are not searched, and prevent the purge."""
 _HIGHEST = "highest step in "
 _WRITERS = "processes that wrote to TensorBoard"
-_HEAD_BYTES, _TAIL_BYTES = 12, 4
+_HEAD_BYTES = 12
+_TAIL_BYTES = 4
 """Around each event in a file: its length in 8 bytes and a checksum, and another checksum."""
 
 
 def install(engine: Memory) -> None:
     if os.environ.get("RANK", "0") == "0":
         patch = functools.partial(_purge_lost_steps, engine)
-        when_imported("torch.utils.tensorboard.writer", patch, "TensorBoard may show lost steps twice")
+        when_imported("torch.utils.tensorboard.writer", patch, "TensorBoard may show duplicate steps after a restart")
 
 
 def follow(engine: Memory, places: Mapping[Path, Path]) -> None:
     """Purge in the folders to which the earlier events were copied. ``places``: each old one with the new one."""
-    for name in [name for name in engine.learned if name.startswith(_HIGHEST)]:
-        folder = Path(os.path.abspath(name.removeprefix(_HIGHEST)))  # noqa: PTH100
-        for new in [str(places[old] / folder.relative_to(old)) for old in places if folder.is_relative_to(old)][:1]:
-            highest = engine.learned.pop(name)
-            engine.learned.update({_HIGHEST + new: highest, _HIGHEST + os.path.relpath(new): highest})
+    keys = [key for key in engine.learned if key.startswith(_HIGHEST)]
+    for key in keys:
+        log_dir = Path(os.path.abspath(key.removeprefix(_HIGHEST)))  # noqa: PTH100
+        for old, new in places.items():
+            if log_dir.is_relative_to(old):
+                new_log_dir = str(new / log_dir.relative_to(old))
+                entry = engine.learned.pop(key)
+                engine.learned.update({_HIGHEST + new_log_dir: entry, _HIGHEST + os.path.relpath(new_log_dir): entry})
+                break
 
 
 def _purge_lost_steps(engine: Memory, module: ModuleType) -> None:
     original = module.FileWriter.add_event
-    start = module.SessionLog(status=module.SessionLog.START)
-    continued: set[str] = set()
-    highest_of_setup: dict[str, int] = {}
+    session_start = module.SessionLog(status=module.SessionLog.START)
+    resumed_keys: set[str] = set()
+    max_setup_steps: dict[str, int] = {}
     imported_s = int(time.time())
 
     @patches.replacing(table.TENSORBOARD, module.FileWriter, "add_event")
@@ -62,52 +67,71 @@ def _purge_lost_steps(engine: Memory, module: ModuleType) -> None:
             return original(self, event, step, walltime)
         if engine.phase == "seek":  # it was written before the snapshot
             return None
-        name = _HIGHEST + os.path.normpath(self.get_logdir())
+
+        key = _HIGHEST + os.path.normpath(self.get_logdir())
         step = int(step)
-        highest, events = engine.learned.get(name, (-1, None))
+        max_step, events = engine.learned.get(key, (-1, None))
         if engine.phase == "setup":
-            if step == 0 and highest >= 0:
+            if step == 0 and max_step >= 0:
                 return None
-            highest_of_setup[name] = max(step, highest_of_setup.get(name, -1))
-        if engine.phase != "live" or not engine.is_protected or step < highest or (step == highest and events is None):
+            max_setup_steps[key] = max(step, max_setup_steps.get(key, -1))
+        if engine.phase != "live" or not engine.is_protected:
             return original(self, event, step, walltime)
-        events = events if step == highest else []
-        if not continued:
-            engine.learned.setdefault(_WRITERS, {}).setdefault(f"{socket.gethostname()}.{os.getpid()}", imported_s)
-        is_repeated = name in engine.learned and name not in continued and NO_REPEAT not in engine.learned
-        is_past_set_up = highest_of_setup.get(name, -1) < step
-        if is_repeated and is_past_set_up and _is_alone(module, self.get_logdir(), step, engine.learned[_WRITERS]):
+        if step < max_step or (step == max_step and events is None):
+            return original(self, event, step, walltime)
+
+        if step != max_step:
+            events = []
+        if not resumed_keys:
+            writers = engine.learned.setdefault(_WRITERS, {})
+            writers.setdefault(f"{socket.gethostname()}.{os.getpid()}", imported_s)
+
+        is_repeated = key in engine.learned and key not in resumed_keys and NO_REPEAT not in engine.learned
+        is_past_setup = max_setup_steps.get(key, -1) < step
+        if is_repeated and is_past_setup and _is_alone(module, self.get_logdir(), step, engine.learned[_WRITERS]):
             for _ in range(2):  # one of TensorBoard's readers ignores the first start in a folder
-                original(self, module.Event(session_log=start), step)
-            for text in events:
-                self.event_writer.add_event(module.Event.FromString(bytes.fromhex(text)))
-        continued.add(name)
+                original(self, module.Event(session_log=session_start), step)
+            for event_hex in events:
+                self.event_writer.add_event(module.Event.FromString(bytes.fromhex(event_hex)))
+        resumed_keys.add(key)
+
         original(self, event, step, walltime)
-        is_kept = step > 0 and len(events) < MAX_EVENTS and event.ByteSize() <= MAX_EVENT_BYTES
-        engine.learned[name] = step, [*events, event.SerializeToString().hex()] if is_kept else None
+        if step > 0 and len(events) < MAX_EVENTS and event.ByteSize() <= MAX_EVENT_BYTES:
+            engine.learned[key] = (step, [*events, event.SerializeToString().hex()])
+        else:
+            engine.learned[key] = (step, None)
         return None
 
 
 def _is_alone(module: ModuleType, folder: str, step: int, writers: dict[str, int]) -> bool:
     """Return whether only these processes have written values from this step on."""
     try:
-        size = 0
-        for file in (file for file in Path(folder).iterdir() if "tfevents" in file.name):
-            made_s, _, rest = file.name.removeprefix("events.out.tfevents.").partition(".")
-            # In a container, an older run may have had the same pid.
-            if any(rest.startswith(f"{writer}.") and int(made_s) >= since_s for writer, since_s in writers.items()):
+        scanned_bytes = 0
+        for file in Path(folder).iterdir():
+            if "tfevents" not in file.name:
                 continue
-            size += file.stat().st_size
-            if size > MAX_OTHER_BYTES:
+            created_s, _, origin = file.name.removeprefix("events.out.tfevents.").partition(".")
+            # In a container, an older run may have had the same pid.
+            if any(origin.startswith(f"{name}.") and int(created_s) >= start_s for name, start_s in writers.items()):
+                continue
+            scanned_bytes += file.stat().st_size
+            if scanned_bytes > MAX_OTHER_BYTES:
                 return False
-            data = file.read_bytes()
-            at = 0
-            while at < len(data):
-                end = at + _HEAD_BYTES + int.from_bytes(data[at : at + 8], "little")
-                event, at = module.Event.FromString(data[at + _HEAD_BYTES : end]), end + _TAIL_BYTES
+            for record in _read_records(file):
+                event = module.Event.FromString(record)
                 if event.step >= step and event.HasField("summary"):
                     return False
         return True
     except Exception as error:  # the folder is not on a disk, or a file is damaged
         pass_on(error)
         return False
+
+
+def _read_records(file: Path) -> Iterator[bytes]:
+    data = file.read_bytes()
+    offset = 0
+    while offset < len(data):
+        length = int.from_bytes(data[offset : offset + 8], "little")
+        start = offset + _HEAD_BYTES
+        yield data[start : start + length]
+        offset = start + length + _TAIL_BYTES

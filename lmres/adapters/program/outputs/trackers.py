@@ -31,16 +31,18 @@ class Trackers:
         self._begun: set[str] = set()
         self._params: dict[str, set[str]] = {}
         """For each continued run of MLflow, the parameters that it had."""
-        when_imported("wandb", self._patch_wandb, "Weights & Biases begins a new run at each restart")
-        when_imported("mlflow", self._patch_mlflow, "MLflow begins a new run at each restart")
+        when_imported("wandb", self._patch_wandb, "Weights & Biases will start a new run after each restart")
+        when_imported("mlflow", self._patch_mlflow, "MLflow will start a new run after each restart")
 
     def _earlier(self, caller: FrameType) -> tuple[str, str]:
         """Return the key of this call in ``learned``, and the id of the run to continue, if any."""
         statement = function_of(caller).statement_at(caller.f_lineno)
-        key = f"tracker in {caller.f_code.co_name}: {statement.text.text if statement else ''}"
-        is_first = key not in self._begun
+        source_text = statement.text.text if statement else ""
+        key = f"tracker in {caller.f_code.co_name}: {source_text}"
+        if key in self._begun:
+            return key, ""
         self._begun.add(key)
-        return key, self._engine.learned.get(key, "") if is_first else ""
+        return key, self._engine.learned.get(key, "")
 
     def _patch_wandb(self, wandb: ModuleType) -> None:
         os.environ.setdefault("WANDB_X_TRANSACTION_LOG_FLUSH_INTERVAL", FLUSH_S)
@@ -48,11 +50,13 @@ class Trackers:
 
         @patches.replacing(table.TRACKERS, wandb, "init")
         def init(*args: object, **kwargs: object) -> object:
-            key, earlier = self._earlier(sys._getframe(1))
-            names_run = any(map(kwargs.get, ("id", "resume_from", "fork_from"))) or "WANDB_SWEEP_ID" in os.environ
+            key, previous_id = self._earlier(sys._getframe(1))
+            has_explicit_run = (
+                any(map(kwargs.get, ("id", "resume_from", "fork_from"))) or "WANDB_SWEEP_ID" in os.environ
+            )
             run = None
-            if earlier and not names_run and os.environ.get("WANDB_RUN_ID", earlier) == earlier:
-                run = _continue_wandb(wandb, earlier, functools.partial(original, *args, **kwargs))
+            if previous_id and not has_explicit_run and os.environ.get("WANDB_RUN_ID", previous_id) == previous_id:
+                run = _continue_wandb(wandb, previous_id, functools.partial(original, *args, **kwargs))
             if run is None:
                 run = original(*args, **kwargs)
             self._engine.learned[key] = str(getattr(run, "id", ""))
@@ -63,20 +67,22 @@ class Trackers:
 
         @patches.replacing(table.TRACKERS, mlflow, "start_run", sys.modules.get("mlflow.tracking.fluent"))
         def start_run(*args: object, **kwargs: object) -> object:
-            key, earlier = self._earlier(sys._getframe(1))
+            key, previous_id = self._earlier(sys._getframe(1))
             run = None
-            if earlier and not (any(args[:1]) or kwargs.get("run_id") or "MLFLOW_RUN_ID" in os.environ):
+            if previous_id and not (any(args[:1]) or kwargs.get("run_id") or "MLFLOW_RUN_ID" in os.environ):
                 try:
-                    with _variables(MLFLOW_RUN_ID=earlier):
+                    with _variables(MLFLOW_RUN_ID=previous_id):
                         run = original(*args, **kwargs)
                 except Exception as error:  # the run is gone, damaged, or of another experiment
                     pass_on(error)
-                    say(f"lmres: MLflow cannot continue its run {earlier}, and begins a new one: {error}")
+                    say(f"lmres: failed to resume MLflow run {previous_id}; starting a new run: {error}")
+
             if run is not None and hasattr(mlflow, "MlflowClient"):
                 if not self._params:
                     _keep_params(mlflow.MlflowClient, self._params)
                 self._params[run.info.run_id] = set(run.data.params)
-            run = run or original(*args, **kwargs)
+            if not run:
+                run = original(*args, **kwargs)
             self._engine.learned[key] = run.info.run_id
             return run
 
@@ -88,7 +94,7 @@ def _continue_wandb(wandb: ModuleType, run_id: str, init: Callable[..., object])
             return init(id=run_id, resume="allow")
     except Exception as error:  # if the id is not the cause, the program's own call raises it again
         pass_on(error)
-        say(f"lmres: Weights & Biases cannot continue its run {run_id}, and begins a new one: {error}")
+        say(f"lmres: failed to resume Weights & Biases run {run_id}; starting a new run: {error}")
         return None
     finally:
         with contextlib.suppress(AttributeError):  # else W&B would keep the variables for all later runs
@@ -99,21 +105,21 @@ def _continue_wandb(wandb: ModuleType, run_id: str, init: Callable[..., object])
 
 def _keep_params(client: Any, known: dict[str, set[str]]) -> None:
     """MLflow raises if a parameter gets another value, such as a port or the time. So each keeps its first one."""
-    log_one = client.log_param
-    log_all = client.log_batch
+    original_log_param = client.log_param
+    original_log_batch = client.log_batch
 
     @patches.replacing(table.TRACKERS, client, "log_param")
     def log_param(self: object, run_id: str, key: str, value: object, *args: object, **kwargs: object) -> object:
         if key in known.get(run_id, ()):
             return value
-        return log_one(self, run_id, key, value, *args, **kwargs)
+        return original_log_param(self, run_id, key, value, *args, **kwargs)
 
     @patches.replacing(table.TRACKERS, client, "log_batch")
     def log_batch(
         self: object, run_id: str, metrics: object = (), params: Any = (), *args: object, **kw: object
     ) -> object:
-        new = [each for each in params if each.key not in known.get(run_id, ())]
-        return log_all(self, run_id, metrics, new, *args, **kw)
+        new_params = [param for param in params if param.key not in known.get(run_id, ())]
+        return original_log_batch(self, run_id, metrics, new_params, *args, **kw)
 
 
 @contextlib.contextmanager
