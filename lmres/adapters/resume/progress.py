@@ -95,176 +95,257 @@ class Progress:
         graph = self._captured.graph
         numbers = list(_numbers(self._captured, twins, present.graph))
         ranges = [_range_of(graph, twins, present.graph, head.iterator) for head in self._heads]
-        found = (self._rounds(head, *each) for head, each in zip(self._heads, ranges, strict=True) if each is not None)
-        rounds = next(filter(None, found), None)
-        epoch, unit = self._move_pass(twins, present, rounds)
-        self.stretch = epoch if epoch is not None and epoch.ratio != 1 else None
-        inner = self._move_range(rounds, unit) if rounds is not None else None
-        if rounds is None or rounds.head is not self._heads[-1]:
-            chain = _wrapped(graph, self._heads[-1].iterator) if self._heads else ()
-            self._count_left(epoch if any(node.kind is Kind.PASS for node in chain) else None, ranges)
-        else:
-            self._count_left(inner, ranges)
-        self.stretch = stretch = self.stretch or (inner if inner is not None and inner.ratio != 1 else None)
-        if stretch is None:
+        step_loop = self._find_step_loop(ranges)
+
+        loader_change, batches_per_step = self._move_pass(twins, present, step_loop)
+        self.stretch = None
+        if loader_change is not None and loader_change.ratio != 1:
+            self.stretch = loader_change
+        range_change = None
+        if step_loop is not None:
+            range_change = self._move_range(step_loop, batches_per_step)
+            if self.stretch is None and range_change.ratio != 1:
+                self.stretch = range_change
+
+        if step_loop is not None and step_loop.head is self._heads[-1]:
+            self._count_left(range_change, ranges)
+        elif self._heads and any(node.kind is Kind.PASS for node in _wrapped(graph, self._heads[-1].iterator)):
+            self._count_left(loader_change, ranges)
+
+        change = self.stretch
+        if change is None:
             return
-        longest = self._keep_totals(numbers, stretch, has_scheduler=any(map(is_schedule, present.objects)))
-        if stretch.done and (len(self._heads) != 1 or self.has_total):  # else a batch's number may be that of the step
-            self._move_with_epoch(numbers, stretch)
-        self._convert_counters(numbers, stretch, longest)
-        self._extend_trainers(numbers, stretch, fresh)
+        largest_total = self._keep_totals(numbers, change, has_scheduler=any(map(is_schedule, present.objects)))
+        if change.done and (len(self._heads) != 1 or self.has_total):  # else a batch's number may be that of the step
+            self._move_with_epoch(numbers, change)
+        self._convert_counters(numbers, change, largest_total)
+        self._extend_trainers(numbers, change, fresh)
+
+    def _find_step_loop(self, ranges: Sequence[tuple[GraphNode, range] | None]) -> _Rounds | None:
+        """Return the outermost loop over a range of steps. ``ranges`` has an entry for each running loop."""
+        for head, saved_and_live in zip(self._heads, ranges, strict=True):
+            if saved_and_live is not None:
+                step_loop = self._rounds(head, *saved_and_live)
+                if step_loop is not None:
+                    return step_loop
+        return None
 
     def _rounds(self, head: Head, node: GraphNode, mine: range) -> _Rounds | None:
         """Return None for a loop over epochs, and for one whose length the user has changed. ``node``, ``mine``: what
         is left of the captured range, and of this rank's after its first item."""
-        rest = range(*node.data)
-        value = rest.start - rest.step
+        remaining = range(*node.data)
+        value = remaining.start - remaining.step
         first = mine.start - mine.step
-        is_of_steps = head is self._heads[-1] or any(map(_COUNTER.search, head.loop.names))
-        if not is_of_steps or min(rest.step, mine.step) < 1 or min(value, first) < 0:
+        counts_steps = head is self._heads[-1] or any(map(_COUNTER.search, head.loop.names))
+        if not counts_steps or min(remaining.step, mine.step) < 1 or min(value, first) < 0:
             return None
+
         origin = 1 if first == mine.step == 1 else 0
-        done = (value - origin) // rest.step
-        whole = range(origin + first % mine.step, mine.stop, mine.step)
-        length = done + 1 + len(rest)
-        if length == len(whole):
-            return _Rounds(head, node, done, length, whole, 1)
-        has_followed = _is_rounded(len(whole), length, self._ratio) or _is_near(len(whole) / length, self._ratio)
-        if not has_followed:
+        done = (value - origin) // remaining.step
+        new_range = range(origin + first % mine.step, mine.stop, mine.step)
+        length = done + 1 + len(remaining)
+        if length == len(new_range):
+            return _Rounds(head, node, done, length, new_range, 1)
+        scales_with_ranks = _is_rounded(len(new_range), length, self._ratio) or _is_near(
+            len(new_range) / length, self._ratio
+        )
+        if not scales_with_ranks:
             return None
-        return _Rounds(head, node, done, length, whole, self._ratio)
+        return _Rounds(head, node, done, length, new_range, self._ratio)
 
     def _move_pass(
         self, twins: Mapping[int, int], present: Walk, rounds: _Rounds | None
     ) -> tuple[EpochChange | None, int]:
         """Move the longest running pass. Return how it changes, and the batches in one of the ``rounds`` if those run
         over one epoch, else 0."""
-        running = []
-        for index, node in enumerate(self._captured.graph):
-            if node.kind is Kind.PASS and (twin := twins.get(node.parts()["loader"][0])) is not None:
-                place = PassPlace(*node.data)
-                loader = present.objects[twin]
-                mine = pass_of(present.objects[twins[index]]) if index in twins else None
-                if mine is not None and mine.loader() is loader and not mine.is_over:
-                    ahead = mine.delivered
-                else:
-                    ahead = 0
-                is_running = place.length and (ahead or not place.is_over)
-                if is_running and isinstance(loader, DataLoader) and length_of(loader):
-                    running.append((node, place, loader, ahead))
-        if not running:
+        running = _running_passes(self._captured.graph, twins, present)
+        longest = max(running, key=lambda candidate: candidate.position.length, default=None)
+        if longest is None:
             return None, 0
-        node, place, loader, ahead = max(running, key=lambda each: each[1].length)
+
+        node, position, loader, fetched_ahead = longest
         length = length_of(loader)
-        share = self._share(place, loader)
+        ratio = self._share(position, loader)
+        batches_per_step = 0
         if rounds is not None and rounds.ratio != 1:
-            unit = math.ceil(place.length / rounds.length)
-        else:
-            unit = 0
-        ahead = ahead if ahead <= unit + _AHEAD else 1  # the program has left out batches by itself
-        done = max(0, place.delivered + (1 if place.is_over else 0) - ahead)
-        unit = unit if rounds is not None and done == rounds.done * unit and rounds.length <= place.length else 0
-        new_done = min(math.floor(done * share + 1e-9), length - 1)
-        new_done -= new_done % (unit or 1)
-        if length != place.length:
-            node.data = list(place._replace(delivered=min(new_done + ahead, length), is_over=False, length=length))
-        return EpochChange(place.length, length, done, new_done if length != place.length else done), unit
+            batches_per_step = math.ceil(position.length / rounds.length)
+        if fetched_ahead > batches_per_step + _AHEAD:  # the program has left out batches by itself
+            fetched_ahead = 1
+
+        fetches = position.delivered
+        if position.is_over:
+            fetches += 1
+        done = max(0, fetches - fetched_ahead)
+        if rounds is None or done != rounds.done * batches_per_step or rounds.length > position.length:
+            batches_per_step = 0
+        if length == position.length:
+            return EpochChange(length, length, done, done), batches_per_step
+
+        new_done = min(math.floor(done * ratio + 1e-9), length - 1)
+        if batches_per_step:
+            new_done -= new_done % batches_per_step
+        delivered = min(new_done + fetched_ahead, length)
+        node.data = list(position._replace(delivered=delivered, is_over=False, length=length))
+        return EpochChange(position.length, length, done, new_done), batches_per_step
 
     def _share(self, place: PassPlace, loader: DataLoader) -> float:
         """Return the new batches for an old one. The lengths are rounded, so the batch sizes show it better."""
-        share = self._ratio * (place.batch_size / loader.batch_size if place.batch_size and loader.batch_size else 1)
-        if not _is_rounded(length_of(loader), place.length, share):  # the ranks do not divide the same samples
+        ratio = self._ratio
+        if place.batch_size and loader.batch_size:
+            ratio *= place.batch_size / loader.batch_size
+        if not _is_rounded(length_of(loader), place.length, ratio):  # the ranks do not divide the same samples
             return length_of(loader) / place.length
         if type(loader.sampler) is DistributedSampler and loader.batch_size:
-            batch = loader.batch_size * loader.sampler.num_replicas
-            self.batch = round(batch * share), batch
-        return share
+            global_batch = loader.batch_size * loader.sampler.num_replicas
+            self.batch = round(global_batch * ratio), global_batch
+        return ratio
 
     def _move_range(self, rounds: _Rounds, unit: int) -> EpochChange:
-        head, node, done, length, whole, ratio = rounds
+        head, node, done, length, new_range, ratio = rounds
         if self.stretch is None or ratio == 1:
             new_done = math.floor(done * ratio + 1e-9)
+        elif unit:
+            new_done = self.stretch.new_done // unit
         else:
-            new_done = self.stretch.new_done // unit if unit else self.stretch.count(done)
-        new_done = min(new_done, len(whole) - 1)
-        (start, _, step) = node.data
-        if ratio != 1 or step != whole.step:
-            node.data = [whole[new_done] + whole.step, whole.stop, whole.step]
-            for name in [name for name in head.loop.names if head.scope.parts().get(name) == start - step][-1:]:
-                head.scope.set_parts([name], whole[new_done])
+            new_done = self.stretch.count(done)
+        new_done = min(new_done, len(new_range) - 1)
+
+        start, _, step = node.data
+        if ratio != 1 or step != new_range.step:
+            old_value = start - step
+            new_value = new_range[new_done]
+            node.data = [new_value + new_range.step, new_range.stop, new_range.step]
+            names = [name for name in head.loop.names if head.scope.parts().get(name) == old_value]
+            if names:
+                head.scope.set_parts([names[-1]], new_value)
                 if head is self._heads[0] and done != new_done:
-                    self.counters.append(compare.VariableDifference(name, start - step, whole[new_done]))
-        return EpochChange(length, len(whole), done, new_done)
+                    self.counters.append(compare.VariableDifference(names[-1], old_value, new_value))
+        return EpochChange(length, len(new_range), done, new_done)
 
     def _count_left(self, inner: EpochChange | None, ranges: Sequence[tuple[GraphNode, range] | None]) -> None:
         """``inner``: how the innermost loop changes. It must be the only one, or stand in a range of epochs."""
-        outer = ranges[0] if len(ranges) == 2 else None
-        if inner is not None and (len(ranges) == 1 or outer is not None):
-            then = range(*outer[0].data) if outer is not None else range(0)
-            if outer is not None:
-                now = range(then.start, outer[1].stop, then.step)
-            else:
-                now = then
-            left_then = round((len(then) + 1) * inner.length) - inner.done
-            self.left = left_then, round((len(now) + 1) * inner.new_length) - inner.new_done
+        if inner is None:
+            return
+
+        old_epochs = 1  # including the current one
+        new_epochs = 1
+        if len(ranges) == 2 and ranges[0] is not None:
+            saved_node, live_range = ranges[0]
+            saved_range = range(*saved_node.data)
+            old_epochs += len(saved_range)
+            new_epochs += len(range(saved_range.start, live_range.stop, saved_range.step))
+        elif len(ranges) != 1:
+            return
+
+        old_remaining = round(old_epochs * inner.length) - inner.done
+        new_remaining = round(new_epochs * inner.new_length) - inner.new_done
+        self.left = old_remaining, new_remaining
 
     def _keep_totals(self, numbers: Sequence[_Number], stretch: EpochChange, *, has_scheduler: bool) -> int:
         """Keep this process's lengths, also in inner functions. Return the largest old total that the loop needs."""
         totals = {}
-        for each in numbers:
-            is_of_function = each.first is None and each.node.kind is Kind.SCOPE
-            if is_of_function:
-                is_setting = each.name not in (each.node.data or ())
+        for number in numbers:
+            is_local = number.first is None and number.node.kind is Kind.SCOPE
+            if is_local:
+                is_setting = number.name not in (number.node.data or ())
             else:
-                is_setting = each.value == each.first
-            has_followed = type(each.mine) is int and each.value and _is_near(each.mine / each.value, stretch.ratio)
-            if is_setting and has_followed and _TOTAL.search(each.name):
-                each.set(each.mine)
-                if each.is_own and not (each.value == stretch.length and "epoch" in each.name.lower()):
-                    totals[each.name] = each.value
+                is_setting = number.value == number.first
+            is_scaled = (
+                type(number.mine) is int and number.value and _is_near(number.mine / number.value, stretch.ratio)
+            )
+            if is_setting and is_scaled and _TOTAL.search(number.name):
+                number.set(number.mine)
+                if number.is_own and not (number.value == stretch.length and "epoch" in number.name.lower()):
+                    totals[number.name] = number.value
         self.has_total = bool(totals)
-        named = (each for head in self._heads for each in ast.walk(head.loop.statement.node))
-        read = {getattr(each, "id", None) or getattr(each, "attr", None) for each in named}
+
+        loop_nodes = (node for head in self._heads for node in ast.walk(head.loop.statement.node))
+        used_names = {getattr(node, "id", None) or getattr(node, "attr", None) for node in loop_nodes}
         # A scheduler counts by itself. Counters name files and lines of logs, so they change only if they must.
-        return max((value for name, value in totals.items() if name in read or not has_scheduler), default=0)
+        return max((value for name, value in totals.items() if name in used_names or not has_scheduler), default=0)
 
     def _move_with_epoch(self, numbers: Sequence[_Number], stretch: EpochChange) -> None:
-        moving = [each for each in numbers if type(each.mine) is int and each.value - each.mine == stretch.done]
-        for each in filter(_Number.is_as_captured, moving):
-            may_count_steps = each.first is not None and (each.is_own or _COUNTER.search(each.name))
-            if not may_count_steps or self._head_of(each) is not None:
-                each.set(each.mine + stretch.new_done)
+        batch_counters = [
+            number for number in numbers if type(number.mine) is int and number.value - number.mine == stretch.done
+        ]
+        for number in filter(_Number.is_as_captured, batch_counters):
+            may_count_steps = number.first is not None and (number.is_own or _COUNTER.search(number.name))
+            if not may_count_steps or self._head_of(number) is not None:
+                number.set(number.mine + stretch.new_done)
 
     def _convert_counters(self, numbers: Sequence[_Number], stretch: EpochChange, longest: int) -> None:
-        for each in numbers:
-            has_changed = each.value != (each.mine if each.first is None else each.first)
-            if not (each.is_own and has_changed and 0 < each.value <= longest and _COUNTER.search(each.name)):
+        for number in numbers:
+            initial = number.mine if number.first is None else number.first
+            has_changed = number.value != initial
+            if not (number.is_own and has_changed and 0 < number.value <= longest and _COUNTER.search(number.name)):
                 continue
-            count = stretch.count(each.value)
-            head = self._head_of(each)
-            chain = _wrapped(self._captured.graph, head.iterator) if head and head is self._heads[0] else ()
-            counting = [node for node in chain if node.label == "builtins:enumerate"][:1]
-            if count != each.value and each.is_as_captured() and (head is None or counting):
-                each.set(count)
-                self.counters.append(compare.VariableDifference(each.name, each.value, count))
-                for node in counting:
-                    node.set_parts([1], count + 1)
+
+            count = stretch.count(number.value)
+            head = self._head_of(number)
+            enumerator = None
+            if head is not None and head is self._heads[0]:
+                chain = _wrapped(self._captured.graph, head.iterator)
+                enumerator = next((node for node in chain if node.label == "builtins:enumerate"), None)
+            if count != number.value and number.is_as_captured() and (head is None or enumerator is not None):
+                number.set(count)
+                self.counters.append(compare.VariableDifference(number.name, number.value, count))
+                if enumerator is not None:
+                    enumerator.set_parts([1], count + 1)  # the ``start`` argument
 
     def _extend_trainers(self, numbers: Sequence[_Number], stretch: EpochChange, fresh: Graph) -> None:
         pairs = compare.pairs(self._captured.first, fresh)
-        for each in numbers:
-            if each.name == "max_steps" and not each.is_own and each.node.first in pairs and type(each.first) is int:
-                made = each.node.parts().get("global_step")
-                now = fresh[pairs[each.node.first]].parts().get(each.place)
-                if type(made) is type(now) is int and each.first > 0 and _is_near(now / each.first, stretch.ratio):
-                    left = now - stretch.count(each.first - (each.value - made))
-                    each.set(max(now, made + left))
+        for number in numbers:
+            if (
+                number.name != "max_steps"
+                or number.is_own
+                or number.node.first not in pairs
+                or type(number.first) is not int
+            ):
+                continue
+            global_step = number.node.parts().get("global_step")
+            new_total = fresh[pairs[number.node.first]].parts().get(number.place)
+            if type(global_step) is not int or type(new_total) is not int:
+                continue
+            if number.first > 0 and _is_near(new_total / number.first, stretch.ratio):
+                old_remaining = number.value - global_step
+                new_remaining = new_total - stretch.count(number.first - old_remaining)
+                number.set(max(new_total, global_step + new_remaining))
 
     def _head_of(self, number: _Number) -> Head | None:
         """Return the loop whose variable this is."""
         return next(
-            (each for each in self._heads if each.scope is number.node and number.name in each.loop.names), None
+            (head for head in self._heads if head.scope is number.node and number.name in head.loop.names), None
         )
+
+
+class _RunningPass(NamedTuple):
+    """A captured loader pass. ``fetched_ahead`` counts the batches that this process has already taken from it."""
+
+    node: GraphNode
+    position: PassPlace
+    loader: DataLoader
+    fetched_ahead: int
+
+
+def _running_passes(graph: Graph, matches: Mapping[int, int], live: Walk) -> Iterator[_RunningPass]:
+    """Yield the unfinished passes over loaders that have a length, both in the snapshot and in this process."""
+    for index, node in enumerate(graph):
+        if node.kind is not Kind.PASS:
+            continue
+        loader_index = node.parts()["loader"][0]
+        if loader_index not in matches:
+            continue
+        position = PassPlace(*node.data)
+        loader = live.objects[matches[loader_index]]
+
+        fetched_ahead = 0
+        if index in matches:
+            live_pass = pass_of(live.objects[matches[index]])
+            if live_pass is not None and live_pass.loader() is loader and not live_pass.is_over:
+                fetched_ahead = live_pass.delivered
+        is_running = position.length and (fetched_ahead or not position.is_over)
+        if is_running and isinstance(loader, DataLoader) and length_of(loader):
+            yield _RunningPass(node, position, loader, fetched_ahead)
 
 
 def _is_rounded(length: int, old_length: int, ratio: float) -> bool:
@@ -277,45 +358,55 @@ def _is_near(ratio: float, other: float) -> bool:
 
 def _wrapped(graph: Graph, part: Any, depth: int = 8) -> Iterator[GraphNode]:
     """Yield an iterator, and those from which it takes its items, as ``enumerate`` and a progress bar do."""
-    if is_node(part) and depth:
-        yield (node := graph[part[0]])
-        if node.kind in (Kind.ITERATOR, Kind.GENERATOR) and node.items:
-            yield from _wrapped(graph, node.items[0 if node.kind is Kind.ITERATOR else -1], depth - 1)
+    if not is_node(part) or not depth:
+        return
+    node = graph[part[0]]
+    yield node
+    if node.items and node.kind is Kind.ITERATOR:
+        yield from _wrapped(graph, node.items[0], depth - 1)  # its first argument
+    elif node.items and node.kind is Kind.GENERATOR:
+        yield from _wrapped(graph, node.items[-1], depth - 1)  # its innermost loop
 
 
 def _range_of(graph: Graph, twins: Mapping[int, int], now: Graph, part: Any) -> tuple[GraphNode, range] | None:
     """Return the node of the range over which a loop runs, and the range in its place now."""
     chain = list(_wrapped(graph, part))
-    if len(chain) < 2 or chain[-1].label != "range" or (twin := twins.get(chain[-2].items[0][0])) is None:
+    if len(chain) < 2 or chain[-1].label != "range":
+        return None
+    range_iterator = chain[-2]
+    range_index = range_iterator.items[0][0]
+    live_index = twins.get(range_index)
+    if live_index is None:
         return None
     if sum(len(node.items) for node in chain if node.kind is Kind.GENERATOR) > 1:  # it has loops of its own
         return None
-    return chain[-1], range(*now[twin].data)
+    return chain[-1], range(*now[live_index].data)
 
 
 def _numbers(captured: Captured, twins: Mapping[int, int], now: Graph) -> Iterator[_Number]:
     """Yield the integers that have a name, and the counts of ``enumerate``."""
     graph = captured.graph
-    first = captured.first
-    scopes = compare.pairs(graph, first)
-    own = own_paths(graph)
+    baseline = captured.first
+    baseline_indices = compare.pairs(graph, baseline)
+    user_nodes = own_paths(graph)
     for index, node in enumerate(graph):
-        if index not in twins or (node.is_record and index not in own):
+        if index not in twins or (node.is_record and index not in user_nodes):
             continue
         if node.kind is Kind.SCOPE:
-            was = scopes.get(index)
+            baseline_index = baseline_indices.get(index)
         elif node.kind is Kind.OBJECT:
-            was = node.first
+            baseline_index = node.first
         else:
-            was = None
-        mine = now[twins[index]].parts()
-        before = first[was].parts() if was is not None else {}
-        for place, part in node.parts().items():
+            baseline_index = None
+        live_parts = now[twins[index]].parts()
+        baseline_parts = baseline[baseline_index].parts() if baseline_index is not None else {}
+
+        for key, part in node.parts().items():
             if node.label == "builtins:enumerate":
                 name = ""
-            elif type(place) is tuple:
-                name = place[0]
+            elif type(key) is tuple:
+                name = key[0]
             else:
-                name = place
+                name = key
             if type(name) is str and type(part) is int:
-                yield _Number(node, place, name, part, mine.get(place), before.get(place), index in own)
+                yield _Number(node, key, name, part, live_parts.get(key), baseline_parts.get(key), index in user_nodes)

@@ -28,6 +28,7 @@ HASHED_BYTES = 16 << 20
 """Of a larger array only ``SAMPLED_ELEMENTS`` are hashed."""
 SAMPLED_ELEMENTS = 4096
 _TRACED_ITEMS = 4
+_MAX_CHILDREN = 8
 _SEQUENCES = (list, tuple, deque)
 
 
@@ -41,49 +42,59 @@ class Baseline:
         self._long: dict[int, tuple[object, list[weakref.ref[object]]]] = {}
 
     def add(self, value: Any, index: int) -> None:
-        kind = type(value)
+        cls = type(value)
         # A weak reference to a parameter would keep ``Module.to`` from swapping it.
-        is_weak = kind.__weakrefoffset__ and not (issubclass(kind, torch.Tensor) and value.requires_grad)
-        self._nodes[id(value)] = index, kind, weakref.ref(value) if is_weak else None
+        reference = None
+        if cls.__weakrefoffset__ and not (issubclass(cls, torch.Tensor) and value.requires_grad):
+            reference = weakref.ref(value)
+        self._nodes[id(value)] = index, cls, reference
 
     def index_of(self, value: object) -> int | None:
         """Return the node that this object had. A list may have the id of one that is gone; the writer sees to that."""
-        known = self._nodes.get(id(value))
-        if known is None or known[1] is not type(value) or (known[2] is not None and known[2]() is not value):
+        entry = self._nodes.get(id(value))
+        if entry is None:
             return None
-        return known[0]
+        index, cls, reference = entry
+        if cls is not type(value) or (reference is not None and reference() is not value):
+            return None
+        return index
 
     def add_tensor(self, tensor: torch.Tensor) -> int:
         """Remember a tensor's values, and return a hash of their sample."""
-        traced = _traced(tensor)
-        self._tensors[id(tensor)] = version_of(tensor), traced
-        return xxhash.xxh3_64_intdigest(traced)
+        sample = _traced(tensor)
+        self._tensors[id(tensor)] = version_of(tensor), sample
+        return xxhash.xxh3_64_intdigest(sample)
 
     def is_constant(self, tensor: torch.Tensor, guesses: list[Guess] | None) -> bool:
         """Return whether a tensor of the set-up is unchanged. With ``guesses`` the sample of a tensor on a device is
         not awaited: it counts as unchanged, and that guess is added to the list."""
         key = id(tensor)
-        version, traced = self._tensors.get(key, (-1, b""))
-        if version != version_of(tensor) or (traced and is_freed(tensor)):
+        version, sample = self._tensors.get(key, (-1, b""))
+        if version != version_of(tensor) or (sample and is_freed(tensor)):
             return False
-        if traced and guesses is not None and tensor.is_cuda:
-            guesses.append(guess_trace(tensor, traced, on_wrong=lambda: self._tensors.pop(key, None)))
+        if sample and guesses is not None and tensor.is_cuda:
+            guesses.append(guess_trace(tensor, sample, on_wrong=lambda: self._tensors.pop(key, None)))
             return True
-        return not traced or traced == trace(tensor)
+        return not sample or sample == trace(tensor)
 
     def add_long(self, container: Any) -> None:
         sample = sample_of(container)
-        tensors = list(islice((each for each in leaves(sample) if isinstance(each, torch.Tensor)), _TRACED_ITEMS))
+        sampled_tensors = (leaf for leaf in leaves(sample) if isinstance(leaf, torch.Tensor))
+        tensors = list(islice(sampled_tensors, _TRACED_ITEMS))
         for tensor in tensors:
             self.add_tensor(tensor)
         self._long[id(container)] = _signature(container, sample), list(map(weakref.ref, tensors))
 
     def is_constant_long(self, container: Any, guesses: list[Guess] | None) -> bool:
-        signature, tensors = self._long.get(id(container), (None, []))
-        if signature is not None and signature == _signature(container, sample_of(container)):
-            return all((tensor := each()) is not None and self.is_constant(tensor, guesses) for each in tensors)
-        self._long.pop(id(container), None)
-        return False
+        signature, tensor_references = self._long.get(id(container), (None, []))
+        if signature is None or signature != _signature(container, sample_of(container)):
+            self._long.pop(id(container), None)
+            return False
+        for reference in tensor_references:
+            tensor = reference()
+            if tensor is None or not self.is_constant(tensor, guesses):
+                return False
+        return True
 
 
 def version_of(tensor: torch.Tensor) -> int:
@@ -100,45 +111,60 @@ def _items(container: Any) -> Any:
 def sample_of(container: Any) -> Sequence[object]:
     """Return some items of a long container."""
     if isinstance(container, (list, tuple, str, bytes)):
-        return [*container[:: len(container) // SAMPLED_ITEMS + 1], container[-1]]
+        stride = len(container) // SAMPLED_ITEMS + 1
+        return [*container[::stride], container[-1]]
+
     items = _items(container)
     half = SAMPLED_ITEMS // 2
-    return [*islice(items, half), *(() if isinstance(container, (set, frozenset)) else islice(reversed(items), half))]
+    sample = list(islice(items, half))
+    if not isinstance(container, (set, frozenset)):
+        sample.extend(islice(reversed(items), half))
+    return sample
 
 
 def leaves(items: Iterable[Any], depth: int = 2) -> Iterator[Any]:
     """Yield these items, and the first parts of those that have some."""
     for item in items:
         yield item
-        kind = type(item)
-        if depth and kind not in ATOMS and not issubclass(kind, (torch.Tensor, type)):
-            if kind in _SEQUENCES or issubclass(kind, dict):
-                inner = item
+        cls = type(item)
+        if depth and cls not in ATOMS and not issubclass(cls, (torch.Tensor, type)):
+            if cls in _SEQUENCES or issubclass(cls, dict):
+                children = item
             else:
-                inner = getattr(item, "__dict__", ())
-            yield from leaves(islice(_items(inner), 8), depth - 1)
+                children = getattr(item, "__dict__", ())
+            yield from leaves(islice(_items(children), _MAX_CHILDREN), depth - 1)
 
 
 def objects_in(container: Any) -> Iterable[object]:
     """Return the items of a long container and those of its records, unless a sample shows only plain data."""
-    sample = leaves(sample_of(container), 1) if container else ()
-    if not any(type(each).__module__ not in ("builtins", "torch", "numpy") for each in sample):
+    if not container:
+        return ()
+    sample = leaves(sample_of(container), depth=1)
+    if all(type(item).__module__ in ("builtins", "torch", "numpy") for item in sample):
         return ()
     items = list(_items(container))
-    records = (each for each in items if issubclass(type(each), (*_SEQUENCES, dict)))
+    records = (item for item in items if issubclass(type(item), (*_SEQUENCES, dict)))
     return [*items, *(part for record in records for part in _items(record))]
 
 
 def _signature(container: Any, sample: Sequence[object]) -> object:
-    is_compared = len(container) <= COMPARED_ITEMS and not isinstance(container, (str, bytes))
-    parts = [
-        each if type(each) in ATOMS else (id(each), version_of(each) if isinstance(each, torch.Tensor) else _size(each))
-        for each in leaves(sample)
-    ]
-    if not is_compared:
+    parts = []
+    for leaf in leaves(sample):
+        if type(leaf) in ATOMS:
+            parts.append(leaf)
+        elif isinstance(leaf, torch.Tensor):
+            parts.append((id(leaf), version_of(leaf)))
+        else:
+            parts.append((id(leaf), _size(leaf)))
+    if len(container) > COMPARED_ITEMS or isinstance(container, (str, bytes)):
         return len(container), parts
-    items = tuple(_items(container))  # the id of a number may be that of the one it has replaced
-    return len(container), parts, hash(items if set(map(type, items)) <= ATOMS else tuple(map(id, items)))
+
+    items = tuple(_items(container))
+    if set(map(type, items)) <= ATOMS:  # the id of a number may be that of the one it has replaced
+        items_hash = hash(items)
+    else:
+        items_hash = hash(tuple(map(id, items)))
+    return len(container), parts, items_hash
 
 
 def _size(value: Any) -> int:
@@ -149,13 +175,15 @@ def _size(value: Any) -> int:
 
 def digest_of_long(container: Any) -> int:
     """Return a hash that is the same in the next process. The order of a set is not."""
-    hashed = xxhash.xxh3_64(b"%d" % len(container))
-    for each in () if isinstance(container, (set, frozenset)) else leaves(sample_of(container)[::_TRACED_ITEMS]):
-        if type(each) in ATOMS:
-            hashed.update(ascii(each).encode())
-        elif type(each) is torch.Tensor and each.is_cpu and each.layout is torch.strided:
-            hashed.update(_traced(each))
-    return hashed.intdigest()
+    hasher = xxhash.xxh3_64(b"%d" % len(container))
+    if isinstance(container, (set, frozenset)):
+        return hasher.intdigest()
+    for leaf in leaves(sample_of(container)[::_TRACED_ITEMS]):
+        if type(leaf) in ATOMS:
+            hasher.update(ascii(leaf).encode())
+        elif type(leaf) is torch.Tensor and leaf.is_cpu and leaf.layout is torch.strided:
+            hasher.update(_traced(leaf))
+    return hasher.intdigest()
 
 
 def digest_of_tensor(tensor: torch.Tensor) -> int:
@@ -172,7 +200,14 @@ def _traced(tensor: torch.Tensor) -> bytes:
 def digest_of_array(array: Any) -> int:
     if type(array).__name__ != "ndarray":
         raw = memoryview(array).cast("B")
-        return xxhash.xxh3_64_intdigest(raw if raw.nbytes <= HASHED_BYTES else bytes(raw[:: raw.nbytes >> 16 | 1]))
+        if raw.nbytes <= HASHED_BYTES:
+            return xxhash.xxh3_64_intdigest(raw)
+        odd_stride = (raw.nbytes >> 16) | 1
+        return xxhash.xxh3_64_intdigest(bytes(raw[::odd_stride]))
+
     if array.nbytes > HASHED_BYTES:
-        array = array.flat[:: array.size // SAMPLED_ELEMENTS | 1]
-    return xxhash.xxh3_64_intdigest(array.reshape(-1).view("u1") if array.flags.c_contiguous else array.tobytes())
+        odd_stride = (array.size // SAMPLED_ELEMENTS) | 1
+        array = array.flat[::odd_stride]
+    if array.flags.c_contiguous:
+        return xxhash.xxh3_64_intdigest(array.reshape(-1).view("u1"))
+    return xxhash.xxh3_64_intdigest(array.tobytes())

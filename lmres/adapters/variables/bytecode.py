@@ -26,7 +26,10 @@ _flows: dict[int, Flow] = {}
 
 def flow_of(code: CodeType) -> Flow:
     """Return the analysis of this code, which is made once. It is found by id, since to hash code is slow."""
-    return _flows.get(id(code)) or _flows.setdefault(id(code), Flow(code))
+    flow = _flows.get(id(code))
+    if flow is None:
+        flow = _flows.setdefault(id(code), Flow(code))
+    return flow
 
 
 class Flow:
@@ -38,7 +41,7 @@ class Flow:
         self.instructions = list(dis.get_instructions(code))
         self.depths: dict[int, int] = {}
         """The depth of the stack before each instruction that can be reached, by its index."""
-        self._offsets = [each.offset for each in self.instructions]
+        self._offsets = [instruction.offset for instruction in self.instructions]
         self._iterators: dict[int, tuple[int, ...]] = {}
         self._next: dict[int, list[int]] = {}
         self._next_without_exception: dict[int, list[int]] = {}
@@ -49,46 +52,51 @@ class Flow:
         return max(0, bisect_right(self._offsets, offset) - 1)
 
     def _follow(self, handlers: Iterable[tuple[int, int, int, int, bool]]) -> None:
-        caught = {
-            at: (self.index(target), depth + 1 + pushes_offset)
-            for start, end, target, depth, pushes_offset in handlers
-            for at in range(self.index(start), self.index(end - 1) + 1)
-        }
-        todo: list[tuple[int, int, tuple[int, ...]]] = [(0, 0, ())]
-        while todo:
-            at, depth, slots = todo.pop()
-            if at in self.depths:
+        handler_by_index = {}
+        for start, end, target, depth, pushes_offset in handlers:
+            handler_depth = depth + 1  # the exception
+            if pushes_offset:
+                handler_depth += 1
+            for index in range(self.index(start), self.index(end - 1) + 1):
+                handler_by_index[index] = self.index(target), handler_depth
+
+        pending: list[tuple[int, int, tuple[int, ...]]] = [(0, 0, ())]
+        while pending:
+            index, depth, slots = pending.pop()
+            if index in self.depths:
                 continue
-            each = self.instructions[at]
+            instruction = self.instructions[index]
             slots = tuple(slot for slot in slots if slot < depth)
-            if each.opname == "FOR_ITER":
+            if instruction.opname == "FOR_ITER":
                 slots = (*slots, depth - ITERATOR_SLOTS)
-            elif begins_delegation(each):
+            elif begins_delegation(instruction):
                 slots = (*slots, depth - 1)
-            self.depths[at] = depth
-            self._iterators[at] = slots
-            if each.opcode in _JUMPS:
-                after = [(self.index(each.argval), depth + _effect(each, jump=True))]
-            else:
-                after = []
-            if each.opname not in _ENDS and at + 1 < len(self.instructions):
-                after.append((at + 1, depth + _effect(each, jump=False)))
-            todo += [(*pair, slots) for pair in after]
-            self._next_without_exception[at] = [target for target, _ in after]
-            if at in caught:
-                target, below = caught[at]
-                todo.insert(0, (target, below, tuple(slot for slot in slots if slot < below - 1)))
-                after.append(caught[at])
-            self._next[at] = [target for target, _ in after]
+            self.depths[index] = depth
+            self._iterators[index] = slots
+
+            successors = []
+            if instruction.opcode in _JUMPS:
+                successors.append((self.index(instruction.argval), depth + _effect(instruction, jump=True)))
+            if instruction.opname not in _ENDS and index + 1 < len(self.instructions):
+                successors.append((index + 1, depth + _effect(instruction, jump=False)))
+            pending += [(target, target_depth, slots) for target, target_depth in successors]
+            self._next_without_exception[index] = [target for target, _ in successors]
+
+            if index in handler_by_index:
+                target, handler_depth = handler_by_index[index]
+                handler_slots = tuple(slot for slot in slots if slot < handler_depth - 1)
+                pending.insert(0, (target, handler_depth, handler_slots))
+                successors.append(handler_by_index[index])
+            self._next[index] = [target for target, _ in successors]
 
     @functools.cached_property
     def lines(self) -> list[int]:
         """The line of each instruction, 0 if it has none."""
-        found = [0] * len(self.instructions)
+        lines = [0] * len(self.instructions)
         for start, end, line in self.code.co_lines():
-            for at in range(bisect_left(self._offsets, start), bisect_left(self._offsets, end)):
-                found[at] = line or 0
-        return found
+            for index in range(bisect_left(self._offsets, start), bisect_left(self._offsets, end)):
+                lines[index] = line or 0
+        return lines
 
     def iterators(self, offset: int) -> tuple[int, ...]:
         """Return the slots with the iterators of the running ``for`` loops and ``yield from``, outermost first."""
@@ -98,72 +106,79 @@ class Flow:
 
     def callee(self, offset: int) -> int | None:
         """Return the lowest slot that this instruction uses if it is a call."""
-        at = self.index(offset)
-        each = self.instructions[at]
-        if each.opname in _CALLS:
-            return self.depths[at] + _effect(each, jump=False) - 1
+        index = self.index(offset)
+        instruction = self.instructions[index]
+        if instruction.opname in _CALLS:
+            return self.depths[index] + _effect(instruction, jump=False) - 1
         return None
 
     def asked_iterator(self, offset: int) -> int | None:
         """Return the slot of the iterator from which this instruction takes the next item of a ``for`` loop."""
-        at = self.index(offset)
-        while self.instructions[at].opname == "EXTENDED_ARG":
-            at += 1
-        if self.instructions[at].opname == "FOR_ITER":
-            return self.depths[at] - ITERATOR_SLOTS
+        index = self.index(offset)
+        while self.instructions[index].opname == "EXTENDED_ARG":
+            index += 1
+        if self.instructions[index].opname == "FOR_ITER":
+            return self.depths[index] - ITERATOR_SLOTS
         return None
 
     def yield_number(self, offset: int) -> int:
         """Return at which ``yield`` of the code a suspended generator waits, from 1. An edit may keep that number."""
-        return next((number for number, at in enumerate(self.yields, 1) if offset <= at), 0)
+        return next((number for number, yield_offset in enumerate(self.yields, 1) if offset <= yield_offset), 0)
 
     @functools.cached_property
     def yields(self) -> list[int]:
         """The last offset at which a generator may wait for each ``yield``. It differs between versions of Python."""
-        return [each.offset + 2 for each in self.instructions if each.opname in ("YIELD_VALUE", "YIELD_FROM")]
+        return [
+            instruction.offset + 2
+            for instruction in self.instructions
+            if instruction.opname in ("YIELD_VALUE", "YIELD_FROM")
+        ]
 
     def shared_loops(self, offset: int, other: int) -> int:
         """Return how many of the iterators at ``offset`` belong to loops that also run at the ``other`` one."""
-        here = self._loops(offset)
-        there = self._loops(other)
-        return sum(1 for mine, theirs in zip(here, there, strict=False) if mine == theirs)
+        loops = self._loops(offset)
+        other_loops = self._loops(other)
+        return sum(1 for loop, other_loop in zip(loops, other_loops, strict=False) if loop == other_loop)
 
     def _loops(self, offset: int) -> list[int]:
         by_slot = {}
-        for at, each in enumerate(self.instructions[: self.index(offset) + 1]):
-            if at in self._iterators and (each.opname == "FOR_ITER" or begins_delegation(each)):
-                by_slot[self._iterators[at][-1]] = at
+        for index, instruction in enumerate(self.instructions[: self.index(offset) + 1]):
+            if index in self._iterators and (instruction.opname == "FOR_ITER" or begins_delegation(instruction)):
+                innermost_slot = self._iterators[index][-1]
+                by_slot[innermost_slot] = index
         return [by_slot.get(slot, -1) for slot in self.iterators(offset)]
 
     def is_in_loop(self, offset: int) -> bool:
-        at = self.index(offset)
-        return at in _reached(list(self._next[at]), self._next)
+        index = self.index(offset)
+        return index in _reached(list(self._next[index]), self._next)
 
     def repeats_without_exception(self, offset: int) -> bool:
         """Return whether the instruction can run again if nothing raises. That of a retry loop cannot."""
-        at = self.index(offset)
-        return at in _reached([at], self._next_without_exception)
+        index = self.index(offset)
+        return index in _reached([index], self._next_without_exception)
 
     def variables(self, offset: int) -> tuple[frozenset[str], frozenset[str]]:
         """Return the variables that the running loops assign, and those whose present values are never read."""
-        at = self.index(offset)
-        if at not in self._variables:
-            in_loops = _reached([at], self._next) & _reached([at], self._previous)
-            assigned = frozenset(name for each in in_loops for name in _used(self.instructions[each])[0])
+        index = self.index(offset)
+        if index not in self._variables:
+            in_loops = _reached([index], self._next) & _reached([index], self._previous)
+            accesses = (_used(self.instructions[member]) for member in in_loops)
+            assigned = frozenset(name for stored, _ in accesses for name in stored)
             if self.code.co_flags & CO_OPTIMIZED:
-                local = frozenset(self.code.co_varnames)
+                local_names = frozenset(self.code.co_varnames)
             else:
-                local = assigned
-            self._variables[at] = assigned, local - self._read_elsewhere - self._live.get(at, local)
-        return self._variables[at]
+                local_names = assigned
+            dead = local_names - self._read_elsewhere - self._live.get(index, local_names)
+            self._variables[index] = assigned, dead
+        return self._variables[index]
 
     @functools.cached_property
     def _previous(self) -> dict[int, list[int]]:
-        found: dict[int, list[int]] = {at: [] for at in self._next}
-        for at, targets in self._next.items():
+        predecessors: dict[int, list[int]] = {index: [] for index in self._next}
+        for index, targets in self._next.items():
             for target in targets:
-                found[target].append(at)
-        return found
+                predecessors[target].append(index)
+        return predecessors
 
     @functools.cached_property
     def _live(self) -> dict[int, frozenset[str]]:
@@ -171,20 +186,21 @@ class Flow:
         if not _READS_ALL.isdisjoint(self.code.co_names):
             return {}
         live = dict.fromkeys(self._next, frozenset[str]())
-        used = {at: _used(self.instructions[at]) for at in live}
-        todo = sorted(live)
-        while todo:
-            at = todo.pop()
-            targets = self._next[at]
-            (stored, read) = used[at]
+        accesses = {index: _used(self.instructions[index]) for index in live}
+        pending = sorted(live)
+        while pending:
+            index = pending.pop()
+            targets = self._next[index]
+            stored, read = accesses[index]
             if len(targets) == 1:
-                now = live[targets[0]]
+                live_in = live[targets[0]]
             else:
-                now = frozenset[str]().union(*map(live.__getitem__, targets))
-            now = now.difference(stored).union(read) if stored or read else now
-            if now != live[at]:
-                live[at] = now
-                todo += self._previous[at]
+                live_in = frozenset[str]().union(*map(live.__getitem__, targets))
+            if stored or read:
+                live_in = live_in.difference(stored).union(read)
+            if live_in != live[index]:
+                live[index] = live_in
+                pending += self._previous[index]
         return live
 
     @functools.cached_property
@@ -209,24 +225,28 @@ def _effect(instruction: dis.Instruction, *, jump: bool) -> int:
 
 def _used(instruction: dis.Instruction) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Return the variables that an instruction assigns, and those that it reads."""
-    name = instruction.opname
-    if not name.startswith(("LOAD", "STORE", "DELETE")) or not any(kind in name for kind in _VARIABLES):
+    opname = instruction.opname
+    if not opname.startswith(("LOAD", "STORE", "DELETE")) or not any(kind in opname for kind in _VARIABLES):
         return (), ()
     if type(instruction.argval) is tuple:
         names = instruction.argval
     else:
         names = (instruction.argval,)
-    if name == "STORE_FAST_LOAD_FAST":
-        return names[:1], names[1:] if names[0] != names[1] else ()
-    if name.startswith("STORE"):
-        return (names, ())
-    return ((), names)
+
+    if opname == "STORE_FAST_LOAD_FAST":
+        stored, loaded = names
+        if stored == loaded:
+            return (stored,), ()
+        return (stored,), (loaded,)
+    if opname.startswith("STORE"):
+        return names, ()
+    return (), names
 
 
 def _reached(todo: list[int], edges: Mapping[int, list[int]]) -> set[int]:
-    found: set[int] = set()
+    reached: set[int] = set()
     while todo:
-        new = [each for each in edges.get(todo.pop(), ()) if each not in found]
-        found.update(new)
-        todo += new
-    return found
+        unvisited = [target for target in edges.get(todo.pop(), ()) if target not in reached]
+        reached.update(unvisited)
+        todo += unvisited
+    return reached

@@ -53,35 +53,43 @@ class Description(str):
 
 def pairs(then: Graph, now: Graph) -> dict[int, int]:
     """Return for the nodes of one graph those of the other that are of the same class and in the same place."""
-    found = {0: 0}
-    taken = {0}
-    scopes = then[0].parts()
-    others = now[0].parts()
-    for is_beside in (False, True):
-        waiting: deque[tuple[Part, Part]] = deque(
-            (part, others.get(name)) for name, part in scopes.items() if (name[0] == BESIDE) is is_beside
+    matches = {0: 0}
+    matched_indices = {0}
+    old_roots = then[0].parts()
+    new_roots = now[0].parts()
+    for is_extra_root in (False, True):
+        pending: deque[tuple[Part, Part]] = deque(
+            (part, new_roots.get(name)) for name, part in old_roots.items() if (name[0] == BESIDE) is is_extra_root
         )
-        while waiting:
-            a, b = waiting.popleft()
-            if not (is_node(a) and is_node(b)) or a[0] in found or then[a[0]].label != now[b[0]].label:
+        while pending:
+            old_part, new_part = pending.popleft()
+            if not (is_node(old_part) and is_node(new_part)):
                 continue
-            if b[0] not in taken or then[a[0]].kind in IMMUTABLE:
-                found[a[0]] = b[0]
-                taken.add(b[0])
-                if not then[a[0]].is_plain:
-                    theirs = now[b[0]].parts()
-                    mine = then[a[0]].parts()
-                    waiting += [(part, theirs.get(place)) for place, part in mine.items() if is_node(part)]
-    return found
+            old_index = old_part[0]
+            new_index = new_part[0]
+            old_node = then[old_index]
+            if old_index in matches or old_node.label != now[new_index].label:
+                continue
+            if new_index in matched_indices and old_node.kind not in IMMUTABLE:
+                continue
+
+            matches[old_index] = new_index
+            matched_indices.add(new_index)
+            if not old_node.is_plain:
+                new_parts = now[new_index].parts()
+                pending += [(part, new_parts.get(key)) for key, part in old_node.parts().items() if is_node(part)]
+    return matches
 
 
 def first_of(graph: Graph, part: list[int], first: Graph, was: Part) -> GraphNode | None:
     """Return the node that the object in this part had in the baseline. ``was``: what the baseline has in its place."""
     node = graph[part[0]]
-    if node.kind in IMMUTABLE:
-        index = was[0] if is_node(was) else None
-    else:
+    if node.kind not in IMMUTABLE:
         index = node.first
+    elif is_node(was):
+        index = was[0]
+    else:
+        return None
     if index is not None and index < len(first) and first[index].label == node.label:
         return first[index]
     return None
@@ -92,19 +100,34 @@ def is_unchanged(graph: Graph, part: Part, first: Graph, was: Part) -> bool:
     if not (is_node(part) and is_node(was)):
         return same(part, was)
     node = graph[part[0]]
-    old = first[was[0]]
+    baseline_node = first[was[0]]
     if node.kind not in IMMUTABLE:
         return bool(node.first == was[0])
-    has_same_data = node.kind is Kind.SCOPE or same(node.data, old.data)
-    return node.label == old.label and len(node.items) == len(old.items) and has_same_data
+    has_same_data = node.kind is Kind.SCOPE or same(node.data, baseline_node.data)
+    return node.label == baseline_node.label and len(node.items) == len(baseline_node.items) and has_same_data
 
 
 def unassigned(node: GraphNode, first: GraphNode | None) -> dict[PartKey, Part]:
     """Return the parts of the baseline's node, without the variables that a running loop assigns."""
-    found = first.parts() if first is not None else {}
-    if node.kind is Kind.SCOPE:
-        return {k: v for k, v in found.items() if k not in (node.data or ())}
-    return found
+    parts = parts_or_empty(first)
+    if node.kind is not Kind.SCOPE:
+        return parts
+    loop_variables = node.data or ()
+    return {key: part for key, part in parts.items() if key not in loop_variables}
+
+
+def parts_or_empty(node: GraphNode | None) -> dict[Any, Any]:
+    """Return the parts of a node that may be absent."""
+    if node is None:
+        return {}
+    return node.parts()
+
+
+def root_parts(graph: Graph) -> dict[Any, Any]:
+    """Return the roots of a graph that may be empty, by name."""
+    if not graph:
+        return {}
+    return graph[0].parts()
 
 
 class _Visit(NamedTuple):
@@ -116,6 +139,17 @@ class _Visit(NamedTuple):
     was: Part
     began: Part
     is_own: bool
+
+
+def _root_visits(saved: Graph, baseline: Graph, live: Graph) -> Iterator[_Visit]:
+    """Yield the scopes that are in both the saved and the live graph."""
+    live_roots = live[0].parts()
+    baseline_roots = root_parts(baseline)
+    for name, part in saved[0].parts().items():
+        if name[0] != BESIDE and name in live_roots:
+            path = nodes.path_of("", saved[0], name)
+            is_user_code = is_own_module(name.partition(":")[0])
+            yield _Visit(path, part, live_roots[name], baseline_roots.get(name, MISSING), MISSING, is_user_code)
 
 
 def differences(
@@ -133,57 +167,73 @@ def differences(
         lost: Those that are known to differ.
         unseen: Gets the objects that the loop has made, and that cannot be compared.
     """
-    here = now[0].parts()
-    before = first[0].parts() if first else {}
-    waiting = deque[_Visit]()
-    for name, part in then[0].parts().items():
-        if name[0] != BESIDE and name in here:
-            path = nodes.path_of("", then[0], name)
-            is_own = is_own_module(name.partition(":")[0])
-            waiting.append(_Visit(path, part, here[name], before.get(name, MISSING), MISSING, is_own))
+    pending = deque(_root_visits(then, first, now))
     seen = set(left)
-    while waiting:
-        path, a, b, was, began, is_own = waiting.popleft()
-        if not is_node(a):
-            if not same(a, b):
-                yield VariableDifference(path, a, _shown(now, b), _shown(first, began), same(a, was), is_own)
+    while pending:
+        path, saved_part, live_part, setup_part, initial_part, is_user_code = pending.popleft()
+        if not is_node(saved_part):
+            if not same(saved_part, live_part):
+                yield VariableDifference(
+                    path,
+                    saved_part,
+                    _shown(now, live_part),
+                    _shown(first, initial_part),
+                    same(saved_part, setup_part),
+                    is_user_code,
+                )
             continue
-        if a[0] in seen:
+        index = saved_part[0]
+        if index in seen:
             continue
-        node = then[a[0]]
-        other = now[b[0]] if is_node(b) else None
+
+        node = then[index]
+        live_node = now[live_part[0]] if is_node(live_part) else None
         if unseen is not None and node.first is None and is_opaque(node) and node.label != "numpy:memmap":
-            unseen.append(f"{path} ({_shown(then, a)}) cannot be seen into")
+            unseen.append(f"{path} ({_shown(then, saved_part)}) is opaque, so any state it holds was not restored")
         if node.kind is Kind.INERT:
             continue
         # The target of a weak reference may be gone in either process.
-        if other is not None and (node.label == REFERENCE or (node.is_plain and _is_equal(node, other))):
+        if live_node is not None and (node.label == REFERENCE or (node.is_plain and _is_equal(node, live_node))):
             continue
-        old = first_of(then, a, first, was)
-        if other is None or not _is_alike(node, other):
-            is_as_made = old is None or node.kind is Kind.OBJECT or _is_alike(node, old)
-            is_settled = is_as_made and is_unchanged(then, a, first, was)
-            is_lost = node.kind is Kind.OBJECT and node.first is None and is_walked(node.label.partition(":")[0])
-            is_lost = is_lost and (other is None or other.label != node.label)
-            shown = _shown(then, a), _shown(now, b), _shown(first, began)
-            yield VariableDifference(path, *shown, is_settled, is_own, is_lost)
+
+        baseline_node = first_of(then, saved_part, first, setup_part)
+        if live_node is None or not _is_alike(node, live_node):
+            matches_baseline = baseline_node is None or node.kind is Kind.OBJECT or _is_alike(node, baseline_node)
+            is_from_setup = matches_baseline and is_unchanged(then, saved_part, first, setup_part)
+            is_lost = (
+                node.kind is Kind.OBJECT
+                and node.first is None
+                and is_walked(node.label.partition(":")[0])
+                and (live_node is None or live_node.label != node.label)
+            )
+            descriptions = _shown(then, saved_part), _shown(now, live_part), _shown(first, initial_part)
+            yield VariableDifference(path, *descriptions, is_from_setup, is_user_code, is_lost)
             continue
-        seen.add(a[0])
-        module = node.label.partition(":")[0] if ":" in node.label else ""
-        is_own = is_own if module in OF_ANYONE else is_own_module(module)
-        if a[0] in lost or _is_lost(node, old, other):
-            yield VariableDifference(path, _shown(then, a), MISSING, is_settled=False)
+
+        seen.add(index)
+        module, separator, _ = node.label.partition(":")
+        if separator and module not in OF_ANYONE:
+            is_user_code = is_own_module(module)
+        if index in lost or _is_lost(node, baseline_node, live_node):
+            yield VariableDifference(path, _shown(then, saved_part), MISSING, is_settled=False)
         elif node.kind in _WITH_PARTS:
-            theirs = _parts(now, other)
-            olds = unassigned(node, old)
-            firsts = old.parts() if old is not None else {}
-            for at, part in _parts(then, node).items():
-                if is_node(part) or not same(part, theirs.get(at, MISSING)):
-                    b, was, began = (parts.get(at, MISSING) for parts in (theirs, olds, firsts))
-                    waiting.append(_Visit(nodes.path_of(path, node, at), part, b, was, began, is_own))
-            if (count := len(theirs) - len(other.names)) > len(node.items) and node.kind is not Kind.SCOPE:
-                is_settled = old is not None and len(old.items) == len(node.items)
-                yield VariableDifference(f"the length of {path}", len(node.items), count, MISSING, is_settled, is_own)
+            live_parts = _parts(now, live_node)
+            setup_parts = unassigned(node, baseline_node)
+            initial_parts = parts_or_empty(baseline_node)
+            for key, part in _parts(then, node).items():
+                live_child = live_parts.get(key, MISSING)
+                if is_node(part) or not same(part, live_child):
+                    child_path = nodes.path_of(path, node, key)
+                    setup_part = setup_parts.get(key, MISSING)
+                    initial_part = initial_parts.get(key, MISSING)
+                    pending.append(_Visit(child_path, part, live_child, setup_part, initial_part, is_user_code))
+
+            count = len(live_parts) - len(live_node.names)
+            if count > len(node.items) and node.kind is not Kind.SCOPE:
+                is_from_setup = baseline_node is not None and len(baseline_node.items) == len(node.items)
+                yield VariableDifference(
+                    f"the length of {path}", len(node.items), count, MISSING, is_from_setup, is_user_code
+                )
 
 
 def _is_equal(record: GraphNode, now: GraphNode) -> bool:
@@ -204,9 +254,12 @@ def _parts(graph: Graph, node: GraphNode) -> dict[Any, Part]:
     if node.keys is not None or node.kind is not Kind.OBJECT or not node.items:
         return node.parts()
     if node.label == "builtins:set":
-        objects = sum(is_node(each) and graph[each[0]].kind is not Kind.INERT for each in node.items)
-        return {(each,): each for each in node.items if not is_node(each)} | ({"objects": objects} if objects else {})
-    items = (each for each in node.items if not is_node(each) or graph[each[0]].kind is not Kind.INERT)
+        members: dict[Any, Part] = {(item,): item for item in node.items if not is_node(item)}
+        object_count = sum(1 for item in node.items if is_node(item) and graph[item[0]].kind is not Kind.INERT)
+        if object_count:
+            members["objects"] = object_count
+        return members
+    items = (item for item in node.items if not is_node(item) or graph[item[0]].kind is not Kind.INERT)
     return dict(zip(node.names, node.values, strict=True)) | dict(enumerate(items))
 
 
@@ -221,12 +274,16 @@ def _is_alike(then: GraphNode, now: GraphNode) -> bool:
     if then.kind is not now.kind:
         return False
     if then.kind in (Kind.TENSOR, Kind.ARRAY):
-        a = Described(*then.data)
-        b = Described(*now.data)
-        is_other_constant = a.holds == b.holds == ValueSource.CONSTANT and a.where != b.where
-        return a.holds == ValueSource.KEPT or (a.shape == b.shape and a.dtype == b.dtype and not is_other_constant)
+        saved = Described(*then.data)
+        live = Described(*now.data)
+        if saved.holds == ValueSource.KEPT:
+            return True
+        is_other_constant = saved.holds == live.holds == ValueSource.CONSTANT and saved.where != live.where
+        return saved.shape == live.shape and saved.dtype == live.dtype and not is_other_constant
     if then.kind is Kind.FILE:
-        return "r" not in then.data[1] or same(then.data[3], now.data[3])
+        _, mode, _, saved_position, *_ = then.data
+        _, _, _, live_position, *_ = now.data
+        return "r" not in mode or same(saved_position, live_position)
     is_compared = then.kind in (Kind.VALUE, Kind.STATE, Kind.GENERATOR)  # the loaders report for themselves
     return not is_compared or then.label == SHARED or same(then.data, now.data)
 
@@ -238,15 +295,18 @@ def _shown(graph: Graph, part: Part) -> object:
     if node.kind is Kind.VALUE and isinstance(node.data, str):
         return node.data
     if node.kind in (Kind.TENSOR, Kind.ARRAY):
-        described = Described(*node.data)
-        if described.holds == ValueSource.CONSTANT:
-            sample = f" with hash {described.where:016x}"[:-10]
-        else:
-            sample = ""
-        return Description(f"{'a tensor' if node.kind is Kind.TENSOR else 'an array'} {list(described.shape)}{sample}")
+        info = Described(*node.data)
+        noun = "a tensor" if node.kind is Kind.TENSOR else "an array"
+        text = f"{noun} {list(info.shape)}"
+        if info.holds == ValueSource.CONSTANT:
+            digest = f"{info.where:016x}"
+            text += f" with hash {digest[:6]}"
+        return Description(text)
     if node.label == "range":
-        return Description(f"a range up to {node.data[1]}")
-    return Description(f"a {node.label.rpartition(':')[2] or 'generator'}")
+        _, stop, _ = node.data
+        return Description(f"a range up to {stop}")
+    class_name = node.label.rpartition(":")[2] or "generator"
+    return Description(f"a {class_name}")
 
 
 def _short(value: object) -> str:

@@ -27,7 +27,7 @@ MISSING: Any = type("Missing", (), {"__repr__": lambda _: "(absent)"})()
 """Stands for a value that is not there."""
 _WORD = ctypes.sizeof(ctypes.c_void_p)
 _VERSION = sys.version_info[:2]
-_BORROWED = int(_VERSION >= (3, 14))
+_BORROWED = 0b1 if _VERSION >= (3, 14) else 0
 """The bit that marks a pointer which owns no reference."""
 _INTEGER = 0b11
 """Since Python 3.14, the lowest bits of a slot that holds a plain integer and no pointer."""
@@ -41,19 +41,18 @@ def variables(frame: FrameType, only: Container[str] | None = None) -> dict[str,
     if _VERSION >= (3, 13):
         return {name: value for name, value in frame.f_locals.items() if only is None or name in only}
     code = frame.f_code
-    found = {}
+    values = {}
     cells = {*code.co_cellvars, *code.co_freevars}
-    first = _first_slot(frame)
-    for at, name in enumerate(_names(code)):
-        if only is None or name in only:
-            value = read_pointer(first + at * _WORD)
-        else:
-            value = MISSING
+    first_address = _first_slot(frame)
+    for slot, name in enumerate(_names(code)):
+        if only is not None and name not in only:
+            continue
+        value = read_pointer(first_address + slot * _WORD)
         if name in cells and type(value) is CellType:
             value = contents(value)
         if value is not MISSING:
-            found[name] = value
-    return found
+            values[name] = value
+    return values
 
 
 def contents(cell: CellType) -> object:
@@ -72,7 +71,9 @@ def assign(frame: FrameType, name: str, value: object) -> None:
     if _VERSION >= (3, 13):
         frame.f_locals[name] = value
         return
-    address = _first_slot(frame) + (len(names) - 1 - names[::-1].index(name)) * _WORD
+
+    last_slot_with_name = len(names) - 1 - names[::-1].index(name)
+    address = _first_slot(frame) + last_slot_with_name * _WORD
     if name in code.co_cellvars or name in code.co_freevars:
         read_pointer(address).cell_contents = value
     else:
@@ -93,25 +94,26 @@ def release_overwritten(frame: FrameType) -> None:
     addresses = {_word(address): address for address in fields}
     flow = flow_of(frame.f_code)
     bottom = _first_slot(frame) + len(_names(frame.f_code)) * _WORD
-    slots = range(flow.depths.get(flow.index(frame.f_lasti), frame.f_code.co_stacksize))
-    in_use = {_word(bottom + slot * _WORD) & ~_BORROWED for slot in slots}
-    for kept in gc.get_referents(frame):
-        if type(kept) is tuple and id(kept) in addresses:
-            write_pointer(addresses[id(kept)], tuple(each for each in kept if id(each) in in_use))
+    depth = flow.depths.get(flow.index(frame.f_lasti), frame.f_code.co_stacksize)
+    in_use = {_word(bottom + slot * _WORD) & ~_BORROWED for slot in range(depth)}
+
+    for referent in gc.get_referents(frame):
+        if type(referent) is tuple and id(referent) in addresses:
+            write_pointer(addresses[id(referent)], tuple(value for value in referent if id(value) in in_use))
 
 
 @contextlib.contextmanager
 def shown_at(frame: FrameType, offset: int, stack: Mapping[int, object]) -> Iterator[None]:
     """Let ``offset`` and ``on_stack`` show the frame before this instruction, with these values by slot."""
-    outer = _shown.get(id(frame))
+    previous = _shown.get(id(frame))
     _shown[id(frame)] = (offset, stack)
     try:
         yield
     finally:
-        if outer is None:
+        if previous is None:
             del _shown[id(frame)]
         else:
-            _shown[id(frame)] = outer
+            _shown[id(frame)] = previous
 
 
 def is_shown(frame: FrameType) -> bool:
@@ -120,14 +122,17 @@ def is_shown(frame: FrameType) -> bool:
 
 def offset(frame: FrameType) -> int:
     if is_shown(frame):
-        return _shown[id(frame)][0]
+        overridden_offset, _ = _shown[id(frame)]
+        return overridden_offset
     return frame.f_lasti
 
 
 def on_stack(frame: FrameType, slot: int) -> Any:
     """Return the value in a slot that is in use."""
-    if is_shown(frame) and slot in _shown[id(frame)][1]:
-        return _shown[id(frame)][1][slot]
+    if is_shown(frame):
+        _, overridden_slots = _shown[id(frame)]
+        if slot in overridden_slots:
+            return overridden_slots[slot]
     return read_pointer(_slot_address(frame, slot))
 
 
@@ -140,7 +145,9 @@ def put_on_top(frame: FrameType, value: object) -> None:
     """Replace the operand of the frame's present instruction, before that has begun."""
     flow = flow_of(frame.f_code)
     slot = flow.asked_iterator(frame.f_lasti)
-    put_on_stack(frame, flow.depths[flow.index(frame.f_lasti)] - 1 if slot is None else slot, value)
+    if slot is None:
+        slot = flow.depths[flow.index(frame.f_lasti)] - 1
+    put_on_stack(frame, slot, value)
 
 
 def callee_slot(frame: FrameType) -> int | None:
@@ -157,8 +164,8 @@ def _slot_address(frame: FrameType, slot: int) -> int:
     if ITERATOR_SLOTS == 1:
         return address
     flow = flow_of(frame.f_code)
-    is_of_loop = slot in flow.iterators(frame.f_lasti) or slot == flow.asked_iterator(frame.f_lasti)
-    has_index = is_of_loop and slot + 1 < flow.depths[flow.index(frame.f_lasti)]
+    is_loop_slot = slot in flow.iterators(frame.f_lasti) or slot == flow.asked_iterator(frame.f_lasti)
+    has_index = is_loop_slot and slot + 1 < flow.depths[flow.index(frame.f_lasti)]
     if has_index and _word(address + _WORD) & _INTEGER == _INTEGER:
         index = read_pointer(address + _WORD)
         iterator: Any = iter(read_pointer(address) if index >= 0 else ())
@@ -191,13 +198,15 @@ def read_pointer(address: int) -> Any:
 def write_pointer(address: int, value: object) -> None:
     """Replace the object whose pointer lies at this address. ``MISSING`` writes a null pointer."""
     old = read_pointer(address)
-    owns = not _word(address) & _BORROWED
+    owns_reference = not _word(address) & _BORROWED
     pointer = 0
     if value is not MISSING:
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(value))
-        pointer = id(value) | (_BORROWED and (value is None or type(value) is bool))
+        pointer = id(value)
+        if value is None or type(value) is bool:
+            pointer |= _BORROWED
     ctypes.c_size_t.from_address(address).value = pointer
-    if old is not MISSING and owns:
+    if old is not MISSING and owns_reference:
         ctypes.pythonapi.Py_DecRef(ctypes.py_object(old))
 
 
@@ -211,7 +220,9 @@ def _record(frame: FrameType) -> int:
 def _first_slot(frame: FrameType) -> int:
     header = _header_bytes()
     if header is None:
-        raise UnsupportedState(f"the frames of this Python ({sys.version.split()[0]}) have an unknown layout")
+        raise UnsupportedState(
+            f"cannot access local variables: the frames of Python {sys.version.split()[0]} have an unknown layout"
+        )
     return _record(frame) + header
 
 
@@ -234,8 +245,15 @@ def _header_bytes() -> int | None:
     generator = probe(marker)
     next(generator)
     record = _record(generator.gi_frame)
-    for offset in [FrameType.__basicsize__ - _WORD] if _VERSION < (3, 11) else range(0, 11 * _WORD, _WORD):
-        if [_word(record + offset + at * _WORD) & ~_BORROWED for at in range(3)] == [id(marker), id(None), id(marker)]:
+
+    if _VERSION < (3, 11):
+        candidates = [FrameType.__basicsize__ - _WORD]
+    else:
+        candidates = list(range(0, 11 * _WORD, _WORD))
+    expected = [id(marker), id(None), id(marker)]  # the argument, the loop variable and the loop's iterator
+    for offset in candidates:
+        pointers = [_word(record + offset + slot * _WORD) & ~_BORROWED for slot in range(len(expected))]
+        if pointers == expected:
             return offset
     return None
 
@@ -243,12 +261,13 @@ def _header_bytes() -> int | None:
 def set_count(counter: enumerate[object], following: int) -> None:
     """Set the number that an ``enumerate`` gives next. It stays as it is unless a probe has found where it lies."""
 
-    def count_of(each: object) -> ctypes.c_ssize_t:
-        return ctypes.c_ssize_t.from_address(id(each) + object.__basicsize__)
+    def count_field(enumerator: object) -> ctypes.c_ssize_t:
+        return ctypes.c_ssize_t.from_address(id(enumerator) + object.__basicsize__)
 
-    probe = enumerate([0], _WORD << 20)
-    if sys.implementation.name == "cpython" and count_of(probe).value == _WORD << 20:
-        count_of(counter).value = following
+    probe_start = _WORD << 20
+    probe = enumerate([0], probe_start)
+    if sys.implementation.name == "cpython" and count_field(probe).value == probe_start:
+        count_field(counter).value = following
 
 
 def next_line_at(file: io.TextIOWrapper) -> int | None:
@@ -256,14 +275,18 @@ def next_line_at(file: io.TextIOWrapper) -> int | None:
 
     The file has decoded a chunk. The number of characters that it has handed out lies behind the pointer to that chunk.
     The result is confirmed by the file's content. None: it is not known."""
-    held = gc.get_referents(file)
-    words = [_word(id(file) + at) for at in range(0, io.TextIOWrapper.__basicsize__, _WORD)]
-    waiting = sum(len(each.getstate()[0]) for each in held if type(each) is io.IncrementalNewlineDecoder)
-    chunks = [each for each in held if type(each) is str and id(each) in words[:-1]]
-    for chunk, used in ((each, words[words.index(id(each)) + 1]) for each in chunks):
-        if 0 < used <= len(chunk):
-            rest = chunk[used - 1 :].encode(file.encoding, file.errors or "strict")
-            at: int = cast(BinaryIO, file.buffer).tell() - waiting - len(rest)
-            if at >= 0 and os.pread(file.fileno(), len(rest), at) == rest:
-                return at + len(chunk[used - 1].encode(file.encoding))
+    referents = gc.get_referents(file)
+    words = [_word(id(file) + field) for field in range(0, io.TextIOWrapper.__basicsize__, _WORD)]
+    undecoded_bytes = sum(
+        len(referent.getstate()[0]) for referent in referents if type(referent) is io.IncrementalNewlineDecoder
+    )
+    chunks = [referent for referent in referents if type(referent) is str and id(referent) in words[:-1]]
+
+    for chunk in chunks:
+        consumed = words[words.index(id(chunk)) + 1]
+        if 0 < consumed <= len(chunk):
+            rest = chunk[consumed - 1 :].encode(file.encoding, file.errors or "strict")
+            position: int = cast(BinaryIO, file.buffer).tell() - undecoded_bytes - len(rest)
+            if position >= 0 and os.pread(file.fileno(), len(rest), position) == rest:
+                return position + len(chunk[consumed - 1].encode(file.encoding))
     return None

@@ -22,25 +22,29 @@ def freeze(
 ) -> tuple[bytes, Graph]:
     """Return the state of these objects, and its graph. It lacks what is as in the baseline, which must be filled.
     Without one, it lacks what has more than ``LARGEST`` elements."""
-    is_known = baseline is not None
+    max_elements = 0  # no limit
     if baseline is None:
+        max_elements = LARGEST
         baseline = Baseline()
         baseline.graph = [GraphNode(nodes.Kind.SCOPE, "")]
-    found = walk(roots, baseline, left_out=left_out, largest=0 if is_known else LARGEST)
-    on_host = {name: core(each.detach()).cpu().contiguous() for name, each in found.tensors.items()}
-    stored = {name: (NAMES[each.dtype], list(each.shape), as_bytes(each)) for name, each in on_host.items()}
-    return nodes.encode((found.graph, stored)), found.graph
+    result = walk(roots, baseline, left_out=left_out, largest=max_elements)
+
+    stored = {}
+    for name, tensor in result.tensors.items():
+        on_host = core(tensor.detach()).cpu().contiguous()
+        stored[name] = NAMES[on_host.dtype], list(on_host.shape), as_bytes(on_host)
+    return nodes.encode((result.graph, stored)), result.graph
 
 
 def thaw(data: bytes, roots: Mapping[str, object]) -> dict[str, Any]:
     """Write a state into these objects, and return what is in their places then. Raises ValueError."""
     graph, stored = nodes.decode(data, tuple[Graph, _Stored])
-    tensors = {name: _tensor(*each) for name, each in stored.items()}
+    tensors = {name: _tensor(dtype, shape, raw) for name, (dtype, shape, raw) in stored.items()}
     writer = GraphWriter(graph, TensorWriter(tensors), WriteRules())
-    found = writer.write(roots)
+    restored = writer.write(roots)
     if writer.problems:
         raise ValueError(writer.problems[0])
-    return found
+    return restored
 
 
 def classes(data: bytes) -> list[str]:

@@ -30,48 +30,57 @@ _FIELDS: dict[type, tuple[str, ...]] = {
 
 def reduce(iterator: Any) -> tuple[Any, ...]:
     """Return the class, the arguments and perhaps the state of an iterator. Raises TypeError if they are hidden."""
-    kind = type(iterator)
-    if _HAS_REDUCE or kind.__module__ != "itertools":
+    cls = type(iterator)
+    if _HAS_REDUCE or cls.__module__ != "itertools":
         return tuple(iterator.__reduce__())
-    if kind is itertools.count:
-        return kind, _arguments_of_count(iterator)
-    if kind not in _FIELDS or not _has_known_layout():
-        raise TypeError(f"the position of {kind.__name__} cannot be read")
-    if kind is itertools.repeat:
-        left = _number(iterator, "left").value
-        return kind, (_object(iterator, "item"), *([left] if left >= 0 else []))
+    if cls is itertools.count:
+        return cls, _arguments_of_count(iterator)
+    if cls not in _FIELDS or not _has_known_layout():
+        raise TypeError(f"the position of {cls.__name__} cannot be read")
+    if cls is itertools.repeat:
+        remaining = _number(iterator, "left").value
+        item = _object(iterator, "item")
+        if remaining < 0:  # it repeats forever
+            return cls, (item,)
+        return cls, (item, remaining)
+
     source = _object(iterator, "source")
-    if kind is itertools.cycle:
+    if cls is itertools.cycle:
         return _reduce_cycle(iterator, source)
     if source is MISSING:  # it is used up
-        if kind is itertools.chain:
-            return (kind, ())
-        return (kind, (iter([]), 0), 0)
-    if kind is itertools.chain:
+        if cls is itertools.chain:
+            return cls, ()
+        return cls, (iter([]), 0), 0
+    if cls is itertools.chain:
         active = _object(iterator, "active")
-        return kind, (), (source,) if active is MISSING else (source, active)
-    if kind is itertools.islice:
-        following, stop, step, taken = (_number(iterator, name).value for name in _FIELDS[kind][1:])
-        return kind, (source, following, None if stop == -1 else stop, step), taken
-    return kind, (_object(iterator, "function"), source)
+        if active is MISSING:
+            return cls, (), (source,)
+        return cls, (), (source, active)
+    if cls is itertools.islice:
+        start = _number(iterator, "next").value
+        raw_stop = _number(iterator, "stop").value
+        stop = None if raw_stop == -1 else raw_stop
+        step = _number(iterator, "step").value
+        return cls, (source, start, stop, step), _number(iterator, "taken").value
+    return cls, (_object(iterator, "function"), source)
 
 
 def set_state(iterator: Any, state: Any) -> None:
     """Give a new iterator the state from ``reduce``. Raises TypeError if the state does not fit."""
-    kind = type(iterator)
-    if hasattr(kind, "__setstate__"):
+    cls = type(iterator)
+    if hasattr(cls, "__setstate__"):
         iterator.__setstate__(state)
     elif not _has_known_layout():
-        raise TypeError(f"the position of {kind.__name__} cannot be set")
-    elif kind is itertools.islice:
+        raise TypeError(f"the position of {cls.__name__} cannot be set")
+    elif cls is itertools.islice:
         _number(iterator, "taken").value = state
-    elif kind is itertools.chain and all(hasattr(type(each), "__next__") for each in state):
-        for name, value in zip(_FIELDS[kind], state, strict=False):
+    elif cls is itertools.chain and all(hasattr(type(source), "__next__") for source in state):
+        for name, value in zip(_FIELDS[cls], state, strict=False):
             frames.write_pointer(_address(iterator, name), value)
-    elif kind is itertools.cycle and type(state[0]) is list:
+    elif cls is itertools.cycle and type(state[0]) is list:
         _set_cycle(iterator, *state)
     else:
-        raise TypeError(f"{kind.__name__} takes no such state")
+        raise TypeError(f"invalid saved state for an iterator of type {cls.__name__}")
 
 
 def _reduce_cycle(cycle: object, source: object) -> tuple[Any, ...]:
@@ -86,16 +95,17 @@ def _reduce_cycle(cycle: object, source: object) -> tuple[Any, ...]:
 def _set_cycle(cycle: object, saved: list[object], is_complete: bool) -> None:
     frames.write_pointer(_address(cycle, "saved"), saved)
     if is_complete:
-        left = _object(cycle, "source").__length_hint__()
+        remaining = _object(cycle, "source").__length_hint__()
         frames.write_pointer(_address(cycle, "source"), MISSING)
-        _number(cycle, "index").value = (len(saved) - left) % max(1, len(saved))
+        _number(cycle, "index").value = (len(saved) - remaining) % max(1, len(saved))
 
 
 def _arguments_of_count(count: object) -> tuple[object, ...]:
     try:
-        return tuple(ast.literal_eval(f"[{repr(count).removeprefix('count(')[:-1]}]"))
+        arguments = repr(count).removeprefix("count(").removesuffix(")")
+        return tuple(ast.literal_eval(f"[{arguments}]"))
     except (SyntaxError, ValueError) as error:
-        raise TypeError("only a count of plain numbers can be read") from error
+        raise TypeError("the position of an itertools.count can only be read if it counts built-in numbers") from error
 
 
 def _address(iterator: object, name: str) -> int:
@@ -123,7 +133,8 @@ def _has_known_layout() -> bool:
         next(cycle)
     next(sliced)
     next(chain)
-    saved = next(each for each in gc.get_referents(cycle) if type(each) is list)
+
+    saved = next(referent for referent in gc.get_referents(cycle) if type(referent) is list)
     expected: dict[object, list[int]] = {
         cycle: [0, id(saved), 2],
         sliced: [id(source), 7, 50, 4, 4],
@@ -132,6 +143,8 @@ def _has_known_layout() -> bool:
         itertools.starmap(max, sources): [id(max), id(sources)],
         itertools.filterfalse(abs, source): [id(abs), id(source)],
     }
-    return all(
-        [_number(probe, name).value for name in _FIELDS[type(probe)]] == words for probe, words in expected.items()
-    )
+    for probe, expected_words in expected.items():
+        words = [_number(probe, name).value for name in _FIELDS[type(probe)]]
+        if words != expected_words:
+            return False
+    return True

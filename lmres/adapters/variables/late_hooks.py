@@ -49,36 +49,39 @@ def find(attributes: dict[str, Any], is_shown: Callable[[object], bool]) -> dict
     Returns:
         The dictionary and the key of each hook, by a name that is the same in the next process.
     """
-    found: dict[str, tuple[dict[int, object], int]] = {}
+    late_hooks: dict[str, tuple[dict[int, object], int]] = {}
     if _first_late_id is None or _first_late_id == RemovableHandle.next_id:
-        return found
-    for place, hooks in _hook_tables(attributes):
+        return late_hooks
+    for table_name, hooks in _hook_tables(attributes):
         copies: Counter[str] = Counter()
         for key, hook in reversed(hooks.items()):
             is_late = type(key) is int and key >= _first_late_id
-            if not is_late or not _may_hold_state(hook) or (place in attributes and is_shown(hook)):
+            if not is_late or not _may_hold_state(hook) or (table_name in attributes and is_shown(hook)):
                 continue
             name = getattr(definition_of(hook), "__name__", "")
             copies[name] += 1
             if copies[name] <= MAX_COPIES:
-                found[f"{PREFIX}{name} {copies[name]} in {place}"] = hooks, key
-    return found
+                late_hooks[f"{PREFIX}{name} {copies[name]} in {table_name}"] = hooks, key
+    return late_hooks
 
 
 def definition_of(hook: object) -> object:
     """Return the function or the class that has the code of a hook."""
-    inner = hook.func if isinstance(hook, functools.partial) else hook
-    return inner if hasattr(inner, "__code__") else type(inner)
+    if isinstance(hook, functools.partial):
+        hook = hook.func
+    if hasattr(hook, "__code__"):
+        return hook
+    return type(hook)
 
 
 def _hook_tables(attributes: dict[str, Any]) -> Iterator[tuple[str, dict[int, object]]]:
-    for kind in OF_MODULES_AND_OPTIMIZERS:
-        if attributes.get(kind):
-            yield kind, attributes[kind]
+    for table_name in OF_MODULES_AND_OPTIMIZERS:
+        if attributes.get(table_name):
+            yield table_name, attributes[table_name]
     for name, parameter in attributes.get("_parameters", {}).items():
-        for kind in OF_TENSORS:
-            if hooks := getattr(parameter, kind, None):
-                yield f"{name}.{kind}", hooks
+        for table_name in OF_TENSORS:
+            if hooks := getattr(parameter, table_name, None):
+                yield f"{name}.{table_name}", hooks
 
 
 def _may_hold_state(hook: object) -> bool:

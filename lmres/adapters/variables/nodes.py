@@ -81,14 +81,14 @@ class GraphNode(msgspec.Struct, array_like=True):
 
     def parts(self) -> dict[Any, Any]:
         """Return the attributes by name, and the items by ``(key,)``, or by position if the key is no atom."""
-        found: dict[Any, Any] = dict(zip(self.names, self.values, strict=True))
-        found.update(zip(self.places(), self.items, strict=True))
-        return found
+        parts: dict[Any, Any] = dict(zip(self.names, self.values, strict=True))
+        parts.update(zip(self.places(), self.items, strict=True))
+        return parts
 
     def set_parts(self, places: Container[object], part: Part) -> None:
         """Put a part into these places, which are keys of ``parts``."""
-        self.values = [part if name in places else each for name, each in zip(self.names, self.values, strict=True)]
-        self.items = [part if at in places else each for at, each in zip(self.places(), self.items, strict=True)]
+        self.values = [part if name in places else old for name, old in zip(self.names, self.values, strict=True)]
+        self.items = [part if key in places else old for key, old in zip(self.places(), self.items, strict=True)]
 
     @property
     def is_record(self) -> bool:
@@ -97,13 +97,14 @@ class GraphNode(msgspec.Struct, array_like=True):
 
     @property
     def is_plain(self) -> bool:
-        is_plain = self.kind is Kind.OBJECT and self.label in _RECORDS and self.data is None
-        return is_plain and list not in map(type, self.items) and list not in map(type, self.keys or ())
+        if self.kind is not Kind.OBJECT or self.label not in _RECORDS or self.data is not None:
+            return False
+        return list not in map(type, self.items) and list not in map(type, self.keys or ())
 
     def places(self) -> Sequence[PartKey]:
         if self.keys is None:
             return range(len(self.items))
-        return [(key,) if type(key) in ATOMS else at for at, key in enumerate(self.keys)]
+        return [(key,) if type(key) in ATOMS else position for position, key in enumerate(self.keys)]
 
 
 Graph: TypeAlias = list[GraphNode]
@@ -123,15 +124,19 @@ def same(a: object, b: object) -> bool:
 def below(graph: Graph, part: Part, path: str = "") -> Iterator[tuple[str, GraphNode]]:
     """Yield each node that can be reached from this part, with the shortest path to it. What lies in the iterator of a
     data loader is left out, since the loader has other ways to its place."""
-    waiting = deque([(path, part)] if is_node(part) else [])
+    if not is_node(part):
+        return
+    pending = deque([(path, part)])
     seen = set()
-    while waiting:
-        path, (index,) = waiting.popleft()
-        if index not in seen:
-            seen.add(index)
-            yield path, (node := graph[index])
-            inner = node.parts().items() if node.kind is not Kind.PASS else ()
-            waiting += [(path_of(path, node, place), each) for place, each in inner if is_node(each)]
+    while pending:
+        path, (index,) = pending.popleft()
+        if index in seen:
+            continue
+        seen.add(index)
+        node = graph[index]
+        yield path, node
+        if node.kind is not Kind.PASS:
+            pending += [(path_of(path, node, key), child) for key, child in node.parts().items() if is_node(child)]
 
 
 def path_of(path: str, node: GraphNode, place: PartKey) -> str:
@@ -146,7 +151,8 @@ def path_of(path: str, node: GraphNode, place: PartKey) -> str:
         return f"{path}.<loop>".replace(" .", ".").lstrip(".")
     if node.kind is Kind.ITERATOR:
         return path
-    return f"{path}[{place[0] if type(place) is tuple else place!r}]"
+    key = place[0] if type(place) is tuple else place
+    return f"{path}[{key!r}]"
 
 
 def encode(value: object) -> bytes:
@@ -174,7 +180,7 @@ def _spelled(value: object) -> object:
     if isinstance(value, msgspec.Struct):
         return list(map(_spelled, msgspec.structs.astuple(value)))
     if type(value) is dict:
-        return {key: _spelled(each) for key, each in value.items()}
+        return {key: _spelled(item) for key, item in value.items()}
     if isinstance(value, (list, tuple)):
         return list(map(_spelled, value))
     return value

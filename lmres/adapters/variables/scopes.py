@@ -19,7 +19,7 @@ from lmres.adapters.variables.nodes import Graph, Kind, is_node, path_of
 OF_ANYONE = ("builtins", "collections", "types", "argparse", "itertools", "")
 """The objects of these modules belong to whoever holds them."""
 _INSTALLED = ["site-packages/", "dist-packages/"]
-_FOREIGN = (*(f"{sysconfig.get_path(name)}/" for name in ("stdlib", "platstdlib")), f"{Path(__file__).parents[2]}/")
+_FOREIGN = (f"{sysconfig.get_path('stdlib')}/", f"{sysconfig.get_path('platstdlib')}/", f"{Path(__file__).parents[2]}/")
 _MACHINERY = frozenset({"torch", "lmres", *sys.stdlib_module_names})
 _NOT_OF_PROGRAM = re.compile(r"__(.*__|.*_\d+|(import|compiled_fn)_.*)|.*_\d{8,}_c\d+")
 """Python's own globals, and those that ``torch.compile`` adds. The next process compiles again, and fails if it finds
@@ -59,16 +59,16 @@ def module_of(frame: FrameType) -> str:
 def stack(frame: FrameType | None) -> list[FrameType]:
     """Return the frames of the program and of its libraries up to this one, outermost first. Those of Python, torch
     and lmres are left out, and so is whatever has started the main module."""
-    found = []
+    program_frames = []
     while frame is not None:
         module = module_of(frame)
         source = frame.f_code.co_filename
         if module.partition(".")[0] not in _MACHINERY or (not source.startswith("<") and is_program(source)):
-            found.append(frame)
+            program_frames.append(frame)
             if module == "__main__" and frame.f_code.co_name == "<module>":
                 break
         frame = frame.f_back
-    return found[::-1]
+    return program_frames[::-1]
 
 
 def calls_of(running: Sequence[FrameType]) -> Calls:
@@ -123,7 +123,8 @@ class Scope:
         """Whether a loop runs that assigns variables. One that only retries a call is no part of a training."""
         if self.frame is None or self.is_of_setup:
             return False
-        return bool(flow_of(self.frame.f_code).variables(self.frame.f_lasti)[0])
+        assigned, _ = flow_of(self.frame.f_code).variables(self.frame.f_lasti)
+        return bool(assigned)
 
 
 def scope_of(frame: FrameType) -> Scope:
@@ -132,45 +133,58 @@ def scope_of(frame: FrameType) -> Scope:
     # Once a module with a comprehension has been traced, this is a copy (3.12), or has only the comprehension's names.
     names = frame.f_locals
     is_module = frame.f_code.co_name == "<module>" and ("__name__" in names or not isinstance(names, dict))
-    return Scope(frame, frame.f_globals if is_module else names)
+    if is_module:
+        return Scope(frame, frame.f_globals)
+    return Scope(frame, names)
 
 
 def scopes(frame: FrameType | None, *, of_set_up: bool = False, setup_calls: Calls | None = None) -> dict[str, Scope]:
     """Return the scopes up to this frame, by names that the next process has too. ``of_set_up``: without the functions
     that a loop has called. ``setup_calls``: in place of those from ``set_setup_calls``."""
-    found: dict[str, Scope] = {}
+    by_name: dict[str, Scope] = {}
     running = stack(frame)
-    is_inner = False
+    is_called_by_loop = False
     if setup_calls is None:
         setup_frames = setup_depth(running)
     else:
         setup_frames = common_depth(setup_calls, running)
-    for depth, each in enumerate(running):
-        scope = scope_of(each)
+
+    for depth, caller in enumerate(running):
+        scope = scope_of(caller)
         if depth < setup_frames:
             scope = replace(scope, is_of_setup=True)
-        name = module_of(each) + ("" if scope.names is each.f_globals else f":{each.f_code.co_name}")
-        while name in found:
+        name = module_of(caller)
+        if scope.names is not caller.f_globals:
+            name += f":{caller.f_code.co_name}"
+        while name in by_name:
             name += "'"
-        if not is_inner:
-            found[name] = scope
-        is_inner = is_inner or (of_set_up and scope.is_in_loop)
-    own = (each.f_globals for each in running if is_program(each.f_code.co_filename))
-    for names in (*own, *_own_modules(len(sys.modules), sys.modules.get("__main__"))):
-        found.setdefault(str(names.get("__name__")), Scope(None, names))
-    return found
+        if not is_called_by_loop:
+            by_name[name] = scope
+            is_called_by_loop = of_set_up and scope.is_in_loop
+
+    user_globals = (caller.f_globals for caller in running if is_program(caller.f_code.co_filename))
+    for namespace in (*user_globals, *_own_modules(len(sys.modules), sys.modules.get("__main__"))):
+        by_name.setdefault(str(namespace.get("__name__")), Scope(None, namespace))
+    return by_name
 
 
 @functools.lru_cache(maxsize=1)
 def _own_modules(count: int, main: object) -> Sequence[dict[str, object]]:
     """Return the globals of the modules in the folder of the main module, or below it. ``count``: the number of
     imported modules, so that they are searched again after an import."""
-    if (first := getattr(main, "__file__", None)) is None:
+    main_file = getattr(main, "__file__", None)
+    if main_file is None:
         return []
-    folder = f"{Path(first).absolute().parent}/"
-    modules = (vars(each) for each in list(sys.modules.values()) if type(each) is ModuleType)
-    own = (each for each in modules if isinstance(each.get("__file__"), str) and is_program(each["__file__"]))
-    return [each for each in own if os.path.abspath(each["__file__"]).startswith(folder)]  # noqa: PTH100
+    folder = f"{Path(main_file).absolute().parent}/"
+
+    namespaces = []
+    for module in list(sys.modules.values()):
+        if type(module) is not ModuleType:
+            continue
+        source = vars(module).get("__file__")
+        if isinstance(source, str) and is_program(source) and os.path.abspath(source).startswith(folder):  # noqa: PTH100
+            namespaces.append(vars(module))
+    return namespaces
 
 
 def own_paths(graph: Graph) -> dict[int, str]:
@@ -178,13 +192,15 @@ def own_paths(graph: Graph) -> dict[int, str]:
     program's own classes, and plain containers."""
     roots = graph[0].parts().items()
     paths = {part[0]: name for name, part in roots if is_node(part) and is_own_module(name.partition(":")[0])}
-    waiting = list(paths)
-    for index in waiting:  # the list grows
-        for place, part in graph[index].parts().items():
-            if type(place) is not int and is_node(part) and part[0] not in paths:
-                node = graph[part[0]]
-                module = node.label.partition(":")[0]
-                if node.kind is Kind.OBJECT and (module in OF_ANYONE or is_own_module(module)):
-                    paths[part[0]] = path_of(paths[index], graph[index], place)
-                    waiting.append(part[0])
+    pending = list(paths)
+    for index in pending:  # the list grows
+        for key, part in graph[index].parts().items():
+            if type(key) is int or not is_node(part) or part[0] in paths:
+                continue
+            child_index = part[0]
+            node = graph[child_index]
+            module = node.label.partition(":")[0]
+            if node.kind is Kind.OBJECT and (module in OF_ANYONE or is_own_module(module)):
+                paths[child_index] = path_of(paths[index], graph[index], key)
+                pending.append(child_index)
     return paths

@@ -50,6 +50,17 @@ class Described(NamedTuple):
     """The class of a tensor that differs from a plain one only by ``__torch_function__`` and attributes."""
 
 
+# Positions in a node's ``data``, for code that must change it in place or is too hot to construct the named tuple.
+SOURCE_FIELD = 0
+WHERE_FIELD = 1
+SHAPE_FIELD = 2
+
+# The stored values of ``grad``.
+NO_GRAD = 0
+REQUIRES_GRAD = 1
+HAS_GRAD_FN = 2
+
+
 class Tensors:
     """Describes the tensors and arrays of one walk. ``walk`` explains the arguments."""
 
@@ -66,45 +77,50 @@ class Tensors:
         self._room = FIRST_BYTES
         self._room_for_arrays = FIRST_BYTES
         self._kept = kept
-        self._kept_ids = {id(each): where for each, where in kept}
-        self._scratch = {_storage(each) for each in scratch}
+        self._kept_ids = {id(tensor): where for tensor, where in kept}
+        self._scratch = {_storage(tensor) for tensor in scratch}
         self._by_storage: dict[int, list[torch.Tensor]] | None = None
         self._stored: list[tuple[GraphNode, torch.Tensor]] = []
 
     def describe(self, node: GraphNode, tensor: torch.Tensor) -> None:
         """Complete the node. It may get the tensor's base as an item."""
         where: object = None
-        is_of_loop = node.first is None and not self._is_first and id(tensor) not in self._kept_ids
-        if is_of_loop and _is_thin_subclass(tensor):
+        is_from_loop = node.first is None and not self._is_first and id(tensor) not in self._kept_ids
+        if is_from_loop and _is_thin_subclass(tensor):
             with torch._C.DisableTorchFunctionSubclass():
                 plain = torch.Tensor.as_subclass(tensor, torch.Tensor).detach()
             self.describe(node, plain)
             if node.kind is Kind.TENSOR:
-                node.data += [None, label_of(type(tensor))]
+                node.data += [None, label_of(type(tensor))]  # ``raw`` and ``subclass``
                 node.names = list(vars(tensor))
                 node.values = list(vars(tensor).values())
             return
+
         if id(tensor) in self._kept_ids:
-            holds = ValueSource.KEPT
+            source = ValueSource.KEPT
             where = self._kept_ids[id(tensor)]
         elif not _has_values(tensor) or (self._scratch and _storage(tensor) in self._scratch):
-            is_left = node.first is not None or self._is_first or tensor.is_meta or is_freed(tensor)
-            node.kind = Kind.INERT if is_left or _storage(tensor) in self._scratch else Kind.UNKNOWN
+            can_ignore = node.first is not None or self._is_first or tensor.is_meta or is_freed(tensor)
+            if can_ignore or _storage(tensor) in self._scratch:
+                node.kind = Kind.INERT
+            else:
+                node.kind = Kind.UNKNOWN
             return
         elif (base := self._base_of(tensor)) is not None:
-            holds = ValueSource.VIEW
+            source = ValueSource.VIEW
             where = [list(tensor.stride()), tensor.storage_offset()]
             node.items = [base]
         elif self._is_first:
-            holds = ValueSource.CONSTANT
+            source = ValueSource.CONSTANT
             where = self._baseline.add_tensor(tensor)
         elif node.first is not None and self._baseline.is_constant(tensor, self._guesses):
-            holds = ValueSource.CONSTANT
-            where = self._baseline.graph[node.first].data[1]
+            source = ValueSource.CONSTANT
+            where = self._baseline.graph[node.first].data[WHERE_FIELD]
         else:
-            holds = ValueSource.STORED
+            source = ValueSource.STORED
             self._stored.append((node, tensor))
-        grad = 2 if _has_graph(tensor) else int(tensor.requires_grad)
+
+        grad = _grad_state(tensor)
         is_parameter = isinstance(tensor, torch.nn.Parameter)
         is_sharded = hasattr(type(tensor), "device_mesh")
         if isinstance(tensor, torch.nn.parameter.UninitializedTensorMixin):
@@ -112,8 +128,9 @@ class Tensors:
         else:
             shape = list(tensor.shape)
         device = "cuda" if tensor.is_cuda else "cpu"
-        node.data = [int(holds), where, shape, NAMES.get(tensor.dtype, ""), device, grad, is_parameter, is_sharded]
-        is_plain_constant = holds == ValueSource.CONSTANT and type(tensor) is torch.Tensor
+        node.data = [int(source), where, shape, NAMES.get(tensor.dtype, ""), device, grad, is_parameter, is_sharded]
+
+        is_plain_constant = source == ValueSource.CONSTANT and type(tensor) is torch.Tensor
         if self._is_first and is_plain_constant and tensor.nbytes <= self._room:
             self._room -= tensor.nbytes
             node.data.append(as_bytes(to_host(tensor.detach())))
@@ -126,62 +143,89 @@ class Tensors:
         if base is None or self._is_first or self._baseline.index_of(base) is None:
             if self._by_storage is None:
                 self._by_storage = defaultdict(list)
-                for each, _ in self._kept:
-                    if type(each) in (torch.Tensor, torch.nn.Parameter) and each.layout is torch.strided:
-                        self._by_storage[_storage(each)].append(each)
-            alike = self._by_storage.get(_storage(tensor), ())
-            base = next((e for e in alike if e.data_ptr() == tensor.data_ptr() and e.numel() >= tensor.numel()), None)
+                for model_tensor, _ in self._kept:
+                    if (
+                        type(model_tensor) in (torch.Tensor, torch.nn.Parameter)
+                        and model_tensor.layout is torch.strided
+                    ):
+                        self._by_storage[_storage(model_tensor)].append(model_tensor)
+            base = None
+            for model_tensor in self._by_storage.get(_storage(tensor), ()):
+                if model_tensor.data_ptr() == tensor.data_ptr() and model_tensor.numel() >= tensor.numel():
+                    base = model_tensor
+                    break
         if base is not None and base.dtype == tensor.dtype and not tensor.is_conj():
             return base
         return None
 
     def join_views(self, parts: Mapping[int, list[int]]) -> None:
         """Let a tensor that the loop has made stay a view of another such one. ``parts``: of all objects, by id."""
-        made = [
-            (node, each, (_storage(each), each.untyped_storage().nbytes()))
-            for node, each in self._stored
-            if node.first is None and node.kind is Kind.TENSOR and type(each) is torch.Tensor
-            if each.layout is torch.strided and not each.requires_grad and id(each) in parts
-        ]
-        if len({storage for _, _, storage in made}) == len(made):
+        candidates = []
+        for node, tensor in self._stored:
+            is_new = node.first is None and node.kind is Kind.TENSOR and type(tensor) is torch.Tensor
+            if is_new and tensor.layout is torch.strided and not tensor.requires_grad and id(tensor) in parts:
+                storage = _storage(tensor), tensor.untyped_storage().nbytes()
+                candidates.append((node, tensor, storage))
+        if len({storage for _, _, storage in candidates}) == len(candidates):
             return
-        dense = ((each, storage) for _, each, storage in reversed(made) if each.is_contiguous() and not each.is_conj())
-        bases = {storage: each for each, storage in dense if each.nbytes == storage[1] > 0}
-        for node, each, storage in made:
-            base = bases.get(storage, each)
-            if base is not each and base.dtype == each.dtype and each.numel() and not each.is_conj():
-                node.data[:2] = int(ValueSource.VIEW), [list(each.stride()), each.storage_offset()]
+
+        bases: dict[tuple[int, int], torch.Tensor] = {}
+        for _, tensor, storage in candidates:
+            _, storage_bytes = storage
+            if tensor.is_contiguous() and not tensor.is_conj() and tensor.nbytes == storage_bytes > 0:
+                bases.setdefault(storage, tensor)
+
+        for node, tensor, storage in candidates:
+            base = bases.get(storage, tensor)
+            if base is not tensor and base.dtype == tensor.dtype and tensor.numel() and not tensor.is_conj():
+                node.data[SOURCE_FIELD] = int(ValueSource.VIEW)
+                node.data[WHERE_FIELD] = [list(tensor.stride()), tensor.storage_offset()]
                 node.items = [parts[id(base)]]
-        self._stored = [pair for pair in self._stored if pair[0].data[0] == ValueSource.STORED]
+        self._stored = [
+            (node, tensor) for node, tensor in self._stored if node.data[SOURCE_FIELD] == ValueSource.STORED
+        ]
 
     def describe_array(self, node: GraphNode, value: Any) -> None:
         is_numpy = not isinstance(value, (bytearray, array.array))
         if is_numpy and (value.dtype.hasobject or value.dtype.names or _is_mapped(value)):
-            node.kind = Kind.INERT if node.first is not None or self._is_first or _is_mapped(value) else Kind.UNKNOWN
+            if node.first is not None or self._is_first or _is_mapped(value):
+                node.kind = Kind.INERT
+            else:
+                node.kind = Kind.UNKNOWN
             return
-        shape, dtype = (list(value.shape), value.dtype.str) if is_numpy else ([len(value)], memoryview(value).format)
+
+        if is_numpy:
+            shape = list(value.shape)
+            dtype = value.dtype.str
+        else:
+            shape = [len(value)]
+            dtype = memoryview(value).format
+
+        initial = None
         if node.first is not None:
-            first = self._baseline.graph[node.first].data
-        else:
-            first = None
-        if self._is_first or (first and first[0] == ValueSource.CONSTANT):
+            initial = self._baseline.graph[node.first].data
+        digest = None
+        if self._is_first or (initial and initial[SOURCE_FIELD] == ValueSource.CONSTANT):
             digest = digest_of_array(value)
-        else:
-            digest = None
-        if self._is_first or (first and first[1:3] == [digest, shape]):
+        if self._is_first or (initial and initial[WHERE_FIELD] == digest and initial[SHAPE_FIELD] == shape):
             node.data = [int(ValueSource.CONSTANT), digest, shape, dtype]
             if self._is_first and is_numpy and value.nbytes <= self._room_for_arrays:
                 self._room_for_arrays -= value.nbytes
                 node.data = [*Described(*node.data)._replace(raw=value.tobytes())]
             return
+
         node.data = [int(ValueSource.STORED), None, shape, dtype]
         if is_numpy:
-            is_usable = value.flags.c_contiguous and value.flags.writeable
-            value = (value if is_usable else value.copy()).reshape(-1).view("u1")
+            if not (value.flags.c_contiguous and value.flags.writeable):
+                value = value.copy()
+            value = value.reshape(-1).view("u1")
         elif len(value) < BUNDLED_BYTES or isinstance(value, array.array):  # a view would keep it from growing
             value = bytearray(value)
-        is_empty = len(value) == 0
-        self._stored.append((node, torch.empty(0) if is_empty else torch.frombuffer(value, dtype=torch.uint8)))
+        if len(value) == 0:
+            raw = torch.empty(0)
+        else:
+            raw = torch.frombuffer(value, dtype=torch.uint8)
+        self._stored.append((node, raw))
 
     def stored(self) -> tuple[dict[str, torch.Tensor], dict[str, list[torch.Tensor]]]:
         """Name the tensors to store. Return them, and the rows of the bundles that a device has yet to fill.
@@ -190,50 +234,57 @@ class Tensors:
         groups: dict[Hashable, list[tuple[GraphNode, torch.Tensor]]] = defaultdict(list)
         for number, (node, tensor) in enumerate(self._stored):
             is_small = type(tensor) is torch.Tensor and tensor.nbytes <= BUNDLED_BYTES
-            groups[(tensor.shape, tensor.dtype, tensor.device) if is_small else number].append((node, tensor))
-        found: dict[str, torch.Tensor] = {}
-        parts: dict[str, list[torch.Tensor]] = {}
-        shards = 0
+            key = (tensor.shape, tensor.dtype, tensor.device) if is_small else number
+            groups[key].append((node, tensor))
+
+        by_name: dict[str, torch.Tensor] = {}
+        pending_rows: dict[str, list[torch.Tensor]] = {}
+        shard_count = 0
         for group in groups.values():
             if len(group) >= BUNDLED_FROM:
-                name = f"bundle {len(found) - shards}"
+                name = f"bundle {len(by_name) - shard_count}"
                 rows = [tensor.detach() for _, tensor in group]
-                found[name] = self._bundle(rows)
+                by_name[name] = self._bundle(rows)
                 if rows[0].is_cuda and self._guesses is not None:
-                    parts[name] = rows
+                    pending_rows[name] = rows
                 for row, (node, _) in enumerate(group):
-                    node.data[1] = [name, row]
+                    node.data[WHERE_FIELD] = [name, row]
                 continue
             for node, tensor in group:
-                is_sharded = spec_of(tensor) is not None
-                name = f"shard {shards}" if is_sharded else f"tensor {len(found) - shards}"
-                shards += is_sharded
-                found[name], node.data[1] = tensor, [name, None]
-        return found, parts
+                if spec_of(tensor) is not None:
+                    name = f"shard {shard_count}"
+                    shard_count += 1
+                else:
+                    name = f"tensor {len(by_name) - shard_count}"
+                by_name[name] = tensor
+                node.data[WHERE_FIELD] = [name, None]
+        return by_name, pending_rows
 
     def _bundle(self, rows: list[torch.Tensor]) -> torch.Tensor:
         """Return the tensors as one, on the host: a device may have no room for it."""
         if not rows[0].is_cuda:
             return torch.stack(rows)
-        made = torch.empty((len(rows), *rows[0].shape), dtype=rows[0].dtype, device="cpu")
+        bundle = torch.empty((len(rows), *rows[0].shape), dtype=rows[0].dtype, device="cpu")
         if self._guesses is None:
-            stack_into(made, rows)
-        return made
+            stack_into(bundle, rows)
+        return bundle
 
 
-def _has_graph(tensor: torch.Tensor) -> bool:
+def _grad_state(tensor: torch.Tensor) -> int:
     try:
-        return tensor.grad_fn is not None
+        if tensor.grad_fn is not None:
+            return HAS_GRAD_FN
     except RuntimeError:  # an output of ``split`` whose base has changed since, as FSDP keeps them
-        return True
+        return HAS_GRAD_FN
+    return REQUIRES_GRAD if tensor.requires_grad else NO_GRAD
 
 
 def _is_thin_subclass(tensor: torch.Tensor) -> bool:
     """Return whether a tensor has a class with its own ``__torch_function__``, and plain values beneath it."""
-    kind = type(tensor)
-    if kind is torch.Tensor or kind.__torch_dispatch__ is not torch.Tensor.__torch_dispatch__:
+    cls = type(tensor)
+    if cls is torch.Tensor or cls.__torch_dispatch__ is not torch.Tensor.__torch_dispatch__:
         return False
-    return not (issubclass(kind, torch.nn.Parameter) or _has_values(tensor))
+    return not (issubclass(cls, torch.nn.Parameter) or _has_values(tensor))
 
 
 def _has_values(tensor: torch.Tensor) -> bool:

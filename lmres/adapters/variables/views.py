@@ -55,39 +55,51 @@ HOOKS = (
 SPECIAL: dict[type, Viewer] = {}
 """Viewers for further classes and their subclasses."""
 ITERATORS = {
-    label_of(each): each
-    for each in (iter, reversed, enumerate, zip, map, filter, *vars(itertools).values())
-    if getattr(each, "__module__", "") in ("builtins", "itertools")
+    label_of(factory): factory
+    for factory in (iter, reversed, enumerate, zip, map, filter, *vars(itertools).values())
+    if getattr(factory, "__module__", "") in ("builtins", "itertools")
 }
 _OF_MODULES = frozenset(vars(torch.nn.Module())) - {"training"} | {"_compiled_call_impl"}
 _OF_OPTIMIZERS = ("state", "step", "_zero_grad_profile_name")
 _CODE = (types.FunctionType, types.BuiltinFunctionType, types.ModuleType, type)
 _OF_PROGRESS_BARS = ("tqdm", "rich")
 _MAX_STATE_BYTES = 1 << 16
+_POINTER_BYTES = 8
+_STDERR_FD = 2
 _viewers: dict[type, Viewer] = {}
 _stateless: set[type] = set()
 
 
 def look(value: object) -> GraphNode:
     """Return the node of an object that is no atom. ``tensors`` adds the data of tensors and arrays."""
-    kind = type(value)
-    return (_viewers.get(kind) or _viewers.setdefault(kind, _viewer(kind)))(value)
+    cls = type(value)
+    viewer = _viewers.get(cls)
+    if viewer is None:
+        viewer = _viewers.setdefault(cls, _viewer(cls))
+    return viewer(value)
 
 
 def show_only(base: type, attributes: Sequence[str]) -> None:
     """Walk only these attributes of a framework's class. The others belong to one process, or to one step."""
-    SPECIAL[base] = lambda each: _with(label_of(type(each)), {n: v for n, v in vars(each).items() if n in attributes})
+
+    def view(instance: object) -> GraphNode:
+        selected = {name: value for name, value in vars(instance).items() if name in attributes}
+        return _with(label_of(type(instance)), selected)
+
+    SPECIAL[base] = view
 
 
 def _viewer(kind: Any) -> Viewer:
     label = label_of(kind)
     module = _defining_module(kind)
     numpy = sys.modules.get("numpy")
-    if (found := _BY_TYPE.get(kind) or values.viewer(kind)) is not None:
-        return found
+    viewer = _BY_TYPE.get(kind) or values.viewer(kind)
+    if viewer is not None:
+        return viewer
     for base, special in (*SPECIAL.items(), *_BY_BASE.items()):
         if issubclass(kind, base):
             return special
+
     if kind in (bytearray, array.array) or (numpy is not None and kind is numpy.ndarray):
         return lambda _: GraphNode(Kind.ARRAY, label)
     if issubclass(kind, (tuple, frozenset)):
@@ -140,26 +152,28 @@ def _hidden(value: object) -> GraphNode:
 
 def _unknown(value: Any) -> GraphNode:
     """An object in C. What it would pickle is only hashed, to notice that it changes."""
-    kind = type(value)
+    cls = type(value)
     state = b""
-    if kind not in _stateless and kind is not RemovableHandle:
+    if cls not in _stateless and cls is not RemovableHandle:
         try:
-            if hasattr(kind, "hexdigest"):
+            if hasattr(cls, "hexdigest"):
                 state = value.digest()
             else:
                 state = pickle.dumps(value)
         except Exception:  # its class decides what is raised
             state = b""
         if not 0 < len(state) < _MAX_STATE_BYTES:
-            _stateless.add(kind)
-    return GraphNode(Kind.UNKNOWN, label_of(kind), data=None if kind in _stateless else xxhash.xxh3_64_intdigest(state))
+            _stateless.add(cls)
+    if cls in _stateless:
+        return GraphNode(Kind.UNKNOWN, label_of(cls))
+    return GraphNode(Kind.UNKNOWN, label_of(cls), data=xxhash.xxh3_64_intdigest(state))
 
 
 # -- objects and containers --------------------------------------------------------------------------------------------
 
 
 def _base_of(kind: type) -> Any:
-    return next((each for each in (*CONTAINERS, tuple, frozenset) if issubclass(kind, each)), object)
+    return next((base for base in (*CONTAINERS, tuple, frozenset) if issubclass(kind, base)), object)
 
 
 class _Layout(NamedTuple):
@@ -173,114 +187,147 @@ class _Layout(NamedTuple):
 @functools.lru_cache(maxsize=4096)
 def _layout(kind: type) -> _Layout:
     base = _base_of(kind)
-    own = [vars(each) for each in kind.__mro__ if "__slots__" in vars(each) or each is defaultdict]
-    slots = {name: each for held in own for name, each in held.items() if type(each) is types.MemberDescriptorType}
+    namespaces = [vars(cls) for cls in kind.__mro__ if "__slots__" in vars(cls) or cls is defaultdict]
+    slots = {}
+    declared: list[str] = []
+    for namespace in namespaces:
+        for name, member in namespace.items():
+            if type(member) is types.MemberDescriptorType:
+                slots[name] = member
+        if type(namespace.get("__slots__")) in (list, tuple):
+            declared.extend(namespace["__slots__"])
+
     # A slot that is declared twice takes memory twice.
-    declared = [name for held in own if type(held.get("__slots__")) in (list, tuple) for name in held["__slots__"]]
-    repeated = sum(declared.count(name) - 1 for name in slots if name in declared)
-    pointers = len(slots) + repeated + (kind.__dictoffset__ > 0) + (kind.__weakrefoffset__ > 0)
+    pointers = sum(max(1, declared.count(name)) for name in slots)
+    if kind.__dictoffset__ > 0:
+        pointers += 1
+    if kind.__weakrefoffset__ > 0:
+        pointers += 1
+
     has_parts = bool(base is not object or slots or kind.__dictoffset__)
-    has_more = kind.__basicsize__ > base.__basicsize__ + 8 * pointers or kind.__itemsize__
-    return _Layout(has_parts and not has_more, base, slots)
+    has_native_fields = kind.__basicsize__ > base.__basicsize__ + _POINTER_BYTES * pointers or kind.__itemsize__
+    return _Layout(has_parts and not has_native_fields, base, slots)
 
 
 def _own(value: Any) -> dict[str, Any]:
-    own: dict[str, Any] = object.__getattribute__(value, "__dict__") if type(value).__dictoffset__ else {}
-    return own
+    if not type(value).__dictoffset__:
+        return {}
+    attributes: dict[str, Any] = object.__getattribute__(value, "__dict__")
+    return attributes
 
 
 def _object(label: str, base: Any, slots: dict[str, types.MemberDescriptorType], value: Any) -> GraphNode:
-    own = _own(value)
-    own = {} if own is value else own.copy()  # some dictionaries are their own attributes
+    attributes = _own(value)
+    attributes = {} if attributes is value else attributes.copy()  # some dictionaries are their own attributes
     for name, slot in slots.items():
         try:  # noqa: SIM105 (this is hot)
-            own[name] = slot.__get__(value)
+            attributes[name] = slot.__get__(value)
         except AttributeError:
             pass
-    if issubclass(type(value), torch.optim.Optimizer):  # its state is captured with the parameters
-        hooks = _hooks_in(own) | ({"step": own["step"]} if _is_own(own.get("step")) else {})
-        own = {name: each for name, each in own.items() if name not in _OF_OPTIMIZERS and not name.endswith("_hooks")}
-        own = (own if is_walked(type(value).__module__) else _public(own, "param_groups")) | hooks
-    node = _with(label, own)
+    if issubclass(type(value), torch.optim.Optimizer):
+        attributes = _optimizer_attributes(type(value), attributes)
+
+    node = _with(label, attributes)
     if issubclass(base, dict):
-        node.keys, node.items = list(base.keys(value)), list(base.values(value))
+        node.keys = list(base.keys(value))
+        node.items = list(base.values(value))
     elif base is not object:
         node.items = list(base.__iter__(value))
-        node.data = value.maxlen if base is deque else None
+        if base is deque:
+            node.data = value.maxlen
     return node
 
 
+def _optimizer_attributes(cls: type, attributes: dict[str, Any]) -> dict[str, object]:
+    """Select the attributes and hooks of an optimizer to walk. Its ``state`` is captured with the parameters."""
+    hooks = _hooks_in(attributes)
+    if _is_own(attributes.get("step")):
+        hooks["step"] = attributes["step"]
+    selected = {
+        name: value for name, value in attributes.items() if name not in _OF_OPTIMIZERS and not name.endswith("_hooks")
+    }
+    if not is_walked(cls.__module__):
+        selected = _public(selected, "param_groups")
+    return selected | hooks
+
+
 def _public(own: dict[str, object], *more: str) -> dict[str, object]:
-    return {name: each for name, each in own.items() if name in more or (name[0] != "_" and type(each) in ATOMS)}
+    return {name: value for name, value in own.items() if name in more or (name[0] != "_" and type(value) in ATOMS)}
 
 
 @functools.lru_cache(maxsize=4096)
 def _is_wrapper(kind: type) -> bool:
     """Return whether a module is of a class that is not walked, as DDP. FSDP2 only adds a base to the program's."""
     bases = kind.__mro__[1:] if hasattr(kind, "_get_fsdp_state") else (kind,)
-    return not any(is_walked(str(each.__module__)) for each in bases)
+    return not any(is_walked(str(base.__module__)) for base in bases)
 
 
 def _module(value: torch.nn.Module) -> GraphNode:
-    kind: Any = type(value)
-    own = vars(value)
+    cls: Any = type(value)
+    attributes = vars(value)
     if isinstance(value, torch.jit.ScriptModule):  # its members lie in C++, and are changed in place
-        return _with(label_of(kind), {f".{name}": each for name, each in value.state_dict(keep_vars=True).items()})
-    found = {name: each for name, each in own.items() if name not in _OF_MODULES}
-    if _is_wrapper(kind):
-        found = _public(found)
-    for hook, state in own.get("_comm_hooks", ()):  # DDP's reducer holds both, so they are changed in place
-        found[f"{BESIDE}communication hook>"] = hook
-        found[f"{BESIDE}state of the communication hook>"] = state
-    for sign, members in MEMBERS.items():
-        for name, each in own[members].items():
-            found[sign + name] = each
-    return _with(label_of(kind), found | _hooks_in(own))
+        return _with(label_of(cls), {f".{name}": member for name, member in value.state_dict(keep_vars=True).items()})
+
+    selected = {name: member for name, member in attributes.items() if name not in _OF_MODULES}
+    if _is_wrapper(cls):
+        selected = _public(selected)
+    for hook, state in attributes.get("_comm_hooks", ()):  # DDP's reducer holds both, so they are changed in place
+        selected[f"{BESIDE}communication hook>"] = hook
+        selected[f"{BESIDE}state of the communication hook>"] = state
+    for prefix, table_name in MEMBERS.items():
+        for name, member in attributes[table_name].items():
+            selected[prefix + name] = member
+    return _with(label_of(cls), selected | _hooks_in(attributes))
 
 
 def _hooks_in(own: dict[str, Any]) -> dict[str, object]:
     """Return the program's own hooks of a module or an optimizer by their positions, and the ``late_hooks``."""
-    held = [name for name in HOOKS if own.get(name)]
-    found = {f"{name} {at}": own[name][key] for name in held for at, key in enumerate(_own_hooks(own[name]))}
+    by_name = {}
+    for name in HOOKS:
+        if own.get(name):
+            for position, key in enumerate(_own_hooks(own[name])):
+                by_name[f"{name} {position}"] = own[name][key]
     for name, (hooks, key) in late_hooks.find(own, _is_own).items():
-        found[name] = hooks[key]
-    return found
+        by_name[name] = hooks[key]
+    return by_name
 
 
 def _own_hooks(hooks: dict[int, object]) -> list[int]:
-    return [key for key, each in hooks.items() if _is_own(each)]
+    return [key for key, hook in hooks.items() if _is_own(hook)]
 
 
 def _is_own(function: object) -> bool:
-    inner = function.func if type(function) is functools.partial else function
-    code = getattr(inner, "__code__", None)
+    if type(function) is functools.partial:
+        function = function.func
+    code = getattr(function, "__code__", None)
     if code is not None:
         return is_program(code.co_filename)
-    return is_own_module(str(type(inner).__module__))
+    return is_own_module(str(type(function).__module__))
 
 
 def set_attribute(owner: Any, name: str, value: object) -> None:
     """Write an attribute as ``look`` shows it, without the object's own code. ``MISSING`` removes it."""
-    kind: Any = type(owner)
-    if kind is Scope:
+    cls: Any = type(owner)
+    if cls is Scope:
         if value is not MISSING:
             owner.assign(name, value)
-    elif issubclass(kind, type):
+    elif issubclass(cls, type):
         if name.startswith("__"):  # no walk shows these
             return
         if value is MISSING:
             type.__delattr__(owner, name)
         else:
             type.__setattr__(owner, name, value)
-    elif kind is types.FunctionType and name in owner.__code__.co_freevars:
+    elif cls is types.FunctionType and name in owner.__code__.co_freevars:
         if value is not MISSING:
-            owner.__closure__[owner.__code__.co_freevars.index(name)].cell_contents = value
-    elif kind is types.FunctionType and name.startswith(_DEFAULT):
+            cell = owner.__closure__[owner.__code__.co_freevars.index(name)]
+            cell.cell_contents = value
+    elif cls is types.FunctionType and name.startswith(_DEFAULT):
         if value is not MISSING:
             defaults = list(owner.__defaults__)
             defaults[int(name.removeprefix(_DEFAULT))] = value
             owner.__defaults__ = tuple(defaults)
-    elif (slot := _layout(kind).slots.get(name)) is not None:
+    elif (slot := _layout(cls).slots.get(name)) is not None:
         if value is MISSING:
             slot.__delete__(owner)
         else:
@@ -291,34 +338,39 @@ def set_attribute(owner: Any, name: str, value: object) -> None:
 
 def _set_in_dict(owner: object, name: str, value: object) -> None:
     """Write an ordinary attribute, a member of a module, or a hook."""
-    own: Any = _own(owner)
+    table: Any = _own(owner)
     key: str | int = name
     if issubclass(type(owner), torch.nn.Module) and name[0] in MEMBERS:
-        own = own[MEMBERS[name[0]]]
+        table = table[MEMBERS[name[0]]]
         key = name[1:]
     elif name.startswith(late_hooks.PREFIX):  # only its iteration installs one, which may do more than that
-        own, key = late_hooks.find(own, _is_own).get(name, ({}, name))
+        table, key = late_hooks.find(table, _is_own).get(name, ({}, name))
     elif name.startswith(HOOKS) and " " in name:
-        hooks, at = name.split()
-        own, known = own[hooks], _own_hooks(own[hooks])
-        is_new = int(at) >= len(known) and value is not MISSING
-        if is_new:
-            key = RemovableHandle(own).id
+        table_name, number = name.split()
+        position = int(number)
+        table = table[table_name]
+        hook_ids = _own_hooks(table)
+        if position >= len(hook_ids) and value is not MISSING:
+            key = RemovableHandle(table).id
         else:
-            key = known[min(int(at), len(known) - 1)]
+            key = hook_ids[min(position, len(hook_ids) - 1)]
+
     if value is MISSING:
-        own.pop(key, None)
+        table.pop(key, None)
     else:
-        own[key] = value
+        table[key] = value
 
 
 def set_items(owner: Any, keys: Sequence[object] | None, items: Sequence[object]) -> None:
     base = _base_of(type(owner))
     base.clear(owner)
-    if keys is None:
-        (base.update if base is set else base.extend)(owner, items)
-    for key, item in zip(keys or (), items, strict=False):
-        base.__setitem__(owner, key, item)
+    if keys is not None:
+        for key, item in zip(keys, items, strict=False):
+            base.__setitem__(owner, key, item)
+    elif base is set:
+        base.update(owner, items)
+    else:
+        base.extend(owner, items)
 
 
 def _class_of(node: GraphNode, like: object) -> object:
@@ -330,20 +382,22 @@ def _class_of(node: GraphNode, like: object) -> object:
 
 def empty(node: GraphNode, like: object) -> object:
     """Return a new object without parts. ``like``: the object in its place."""
-    kind = _class_of(node, like)
-    if not isinstance(kind, type) or not is_walked(kind.__module__) or hasattr(kind, "__del__"):
+    cls = _class_of(node, like)
+    if not isinstance(cls, type) or not is_walked(cls.__module__) or hasattr(cls, "__del__"):
         return MISSING
-    is_plain, base, _ = _layout(kind)
+    is_plain, base, _ = _layout(cls)
     if not is_plain:
         return MISSING
-    made: Any = (kind if kind is types.SimpleNamespace else base).__new__(kind)
+
+    allocator = cls if cls is types.SimpleNamespace else base
+    instance: Any = allocator.__new__(cls)
     if base is deque:
-        deque.__init__(made, (), node.data)
-    if issubclass(kind, torch.nn.Module):
-        vars(made).update(vars(torch.nn.Module()))
-    if issubclass(kind, torch.optim.Optimizer):
-        torch.optim.Optimizer.__setstate__(made, {"defaults": {}, "state": defaultdict(dict)})
-    return made
+        deque.__init__(instance, (), node.data)
+    if issubclass(cls, torch.nn.Module):
+        vars(instance).update(vars(torch.nn.Module()))
+    if issubclass(cls, torch.optim.Optimizer):
+        torch.optim.Optimizer.__setstate__(instance, {"defaults": {}, "state": defaultdict(dict)})
+    return instance
 
 
 def joined(node: GraphNode, items: Sequence[Any], like: object) -> object:
@@ -351,12 +405,13 @@ def joined(node: GraphNode, items: Sequence[Any], like: object) -> object:
     if node.label in _JOINERS:
         return _JOINERS[node.label](*items)
     if node.label == _BOUND:  # only the method that the program has chosen
-        if getattr(like, "__name__", "") == items[1]:
-            return getattr(items[0], items[1])
+        owner, method_name = items
+        if getattr(like, "__name__", "") == method_name:
+            return getattr(owner, method_name)
         return MISSING
-    kind = _class_of(node, like)
-    if isinstance(kind, type) and issubclass(kind, (tuple, frozenset)) and is_walked(kind.__module__):
-        return _base_of(kind).__new__(kind, items)
+    cls = _class_of(node, like)
+    if isinstance(cls, type) and issubclass(cls, (tuple, frozenset)) and is_walked(cls.__module__):
+        return _base_of(cls).__new__(cls, items)
     return MISSING
 
 
@@ -366,32 +421,36 @@ def joined(node: GraphNode, items: Sequence[Any], like: object) -> object:
 def _function(value: types.FunctionType) -> GraphNode:
     """Show the closure, and what else a function of the program holds."""
     module = str(value.__globals__.get("__name__"))
-    found = {}
-    is_own = is_program(value.__code__.co_filename)
-    is_inner = value.__closure__ or (is_own and value.__name__ == "<lambda>")
-    if is_inner and (is_own or (is_walked(module) and module.partition(".")[0] != "torch")):
+    attributes = {}
+    is_user_code = is_program(value.__code__.co_filename)
+    is_nested = value.__closure__ or (is_user_code and value.__name__ == "<lambda>")
+    if is_nested and (is_user_code or (is_walked(module) and module.partition(".")[0] != "torch")):
         cells = zip(value.__code__.co_freevars, map(frames.contents, value.__closure__ or ()), strict=True)
-        found = {name: each for name, each in cells if each is not MISSING and name != "__class__"}
+        attributes = {name: bound for name, bound in cells if bound is not MISSING and name != "__class__"}
         if not (value.__defaults__ or value.__kwdefaults__ or "__class__" in value.__code__.co_freevars):
-            found[CODE] = names.label_of_code(value)
+            attributes[CODE] = names.label_of_code(value)
+
     if "<" in value.__qualname__ and is_walked(module):  # an inner function may bind values as defaults
-        for at, each in enumerate(value.__defaults__ or ()):
-            if issubclass(type(each), (torch.Tensor, float)):
-                found[f"{_DEFAULT}{at}"] = each
-    if is_own:
-        found |= vars(value)
+        for position, bound in enumerate(value.__defaults__ or ()):
+            if issubclass(type(bound), (torch.Tensor, float)):
+                attributes[f"{_DEFAULT}{position}"] = bound
+
+    if is_user_code:
+        attributes |= vars(value)
         defaults = enumerate(value.__defaults__ or ())
-        found |= {f"<default {at}>": each for at, each in defaults if type(each) in CONTAINERS}
+        attributes |= {f"<default {position}>": bound for position, bound in defaults if type(bound) in CONTAINERS}
     elif "__wrapped__" in vars(value):
-        found["__wrapped__"] = vars(value)["__wrapped__"]
-    return _with(label_of(value), found, data=NAMED)
+        attributes["__wrapped__"] = vars(value)["__wrapped__"]
+    return _with(label_of(value), attributes, data=NAMED)
 
 
 def _class(value: type) -> GraphNode:
-    is_data = is_own_module(str(value.__module__)) and not hasattr(value, "__members__")
-    held = vars(value).items() if is_data else ()
-    found = {name: each for name, each in held if name[:2] != "__" and not hasattr(type(each), "__get__")}
-    return _with(label_of(value), found, data=NAMED)
+    attributes = {}
+    if is_own_module(str(value.__module__)) and not hasattr(value, "__members__"):
+        for name, member in vars(value).items():
+            if not name.startswith("__") and not hasattr(type(member), "__get__"):
+                attributes[name] = member
+    return _with(label_of(value), attributes, data=NAMED)
 
 
 def _builtin(value: Any) -> GraphNode:
@@ -403,22 +462,29 @@ def _builtin(value: Any) -> GraphNode:
 
 def _frame(kind: Kind, label: str, scope: Scope) -> GraphNode:
     """Show the variables that may be read again, and the iterators of the running loops."""
-    found = scope.variables()
+    variables = scope.variables()
     frame = scope.frame
     if scope.names is not None:  # most globals are definitions and imports
-        found = {name: each for name, each in found.items() if _may_hold(name, each)}
+        variables = {name: value for name, value in variables.items() if _may_hold(name, value)}
     if frame is None:
-        return _with(label, found, kind)
+        return _with(label, variables, kind)
+
     code = frame.f_code
-    flow = flow_of(frame.f_code)
+    flow = flow_of(code)
     offset = frames.offset(frame)
     assigned, unread = flow.variables(offset)
     if kind is Kind.GENERATOR:
-        kept = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
+        arguments = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
     else:
-        kept = ()
-    dead = {name for name in unread if name not in kept and not isinstance(found.get(name), (str, int, os.PathLike))}
-    node = _with(label, {name: each for name, each in found.items() if name not in dead}, kind, sorted(assigned))
+        arguments = ()
+    dead = {
+        name
+        for name in unread
+        if name not in arguments and not isinstance(variables.get(name), (str, int, os.PathLike))
+    }
+    live_variables = {name: value for name, value in variables.items() if name not in dead}
+
+    node = _with(label, live_variables, kind, sorted(assigned))
     if scope.is_of_setup:
         node.data = []
     elif frames.has_known_layout():
@@ -427,12 +493,12 @@ def _frame(kind: Kind, label: str, scope: Scope) -> GraphNode:
 
 
 def _may_hold(name: str, value: Any) -> bool:
-    kind = type(value)
-    if not issubclass(kind, _CODE):
+    cls = type(value)
+    if not issubclass(cls, _CODE):
         return True
-    if kind is types.FunctionType and is_program(value.__code__.co_filename):
+    if cls is types.FunctionType and is_program(value.__code__.co_filename):
         return bool(value.__closure__ or value.__defaults__ or vars(value) or value.__name__ != name)
-    if issubclass(kind, types.ModuleType):
+    if issubclass(cls, types.ModuleType):
         return False
     return is_own_module(str(value.__module__)) or value.__name__ != name or hasattr(value, "__wrapped__")
 
@@ -445,8 +511,8 @@ def _generator(value: Any) -> GraphNode:
     if frame is None:
         return GraphNode(Kind.GENERATOR, "", data=ENDED)
     module = module_of(frame)
-    is_seen = is_walked(module) or module.partition(".")[0] in (*_OF_PROGRESS_BARS, "torch", "_collections_abc")
-    if module == "contextlib" or not frames.has_known_layout() or not (is_seen or module == "collections.abc"):
+    is_inspectable = is_walked(module) or module.partition(".")[0] in (*_OF_PROGRESS_BARS, "torch", "_collections_abc")
+    if module == "contextlib" or not frames.has_known_layout() or not (is_inspectable or module == "collections.abc"):
         return GraphNode(Kind.HIDDEN, f"{module}:{name}")
     node = _frame(Kind.GENERATOR, f"{module}:{name}", Scope(frame))
     node.data = yield_of(value)
@@ -458,8 +524,8 @@ def yield_of(generator: Any) -> int:
     frame = generator.gi_frame
     if frame is None:
         return ENDED
-    has_begun = getattr(generator, "gi_suspended", frame.f_lasti >= 0)
-    if not has_begun:
+    has_started = getattr(generator, "gi_suspended", frame.f_lasti >= 0)
+    if not has_started:
         return 0
     return flow_of(frame.f_code).yield_number(frame.f_lasti)
 
@@ -468,20 +534,24 @@ def _iterator(value: Any) -> GraphNode:
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore", DeprecationWarning)  # of itertools, in Python 3.12 and 3.13
-            make, arguments, *state = itertools_state.reduce(value)
+            factory, arguments, *optional_state = itertools_state.reduce(value)
     except TypeError:
         return _hidden(value)
-    if make is iter and len(arguments) == 1 and type(arguments[0]) is range and state[:1] not in ([], [None]):
-        arguments, state = (arguments[0][state[0] :],), []  # as newer versions tell it
-    if make is iter and len(arguments) == 2:
-        source = getattr(arguments[0], "__self__", None)
-    else:
-        source = None
-    if label_of(make) not in ITERATORS or (source is not None and look(source).kind in (Kind.INERT, Kind.UNKNOWN)):
+
+    state = optional_state[0] if optional_state else None
+    if factory is iter and len(arguments) == 1 and type(arguments[0]) is range and state is not None:
+        arguments = (arguments[0][state:],)  # as newer versions tell it
+        state = None
+
+    source = None
+    if factory is iter and len(arguments) == 2:
+        function, _sentinel = arguments
+        source = getattr(function, "__self__", None)
+    if label_of(factory) not in ITERATORS or (source is not None and look(source).kind in (Kind.INERT, Kind.UNKNOWN)):
         return _hidden(value)
-    if make is iter and state == [0]:  # the iterator of a dictionary is made again as one of a list
-        state = []
-    return GraphNode(Kind.ITERATOR, label_of(make), ["state"], state[:1] or [None], items=list(arguments))
+    if factory is iter and state == 0:  # the iterator of a dictionary is made again as one of a list
+        state = None
+    return GraphNode(Kind.ITERATOR, label_of(factory), ["state"], [state], items=list(arguments))
 
 
 # -- files and others --------------------------------------------------------------------------------------------------
@@ -490,28 +560,29 @@ def _iterator(value: Any) -> GraphNode:
 def _file(file: Any) -> GraphNode:
     """A file that is written is flushed, so that it has the lines of all captured steps."""
     try:
-        if file.closed or file.fileno() <= 2 or not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
+        if file.closed or file.fileno() <= _STDERR_FD or not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
             return _inert(file)
         try:
-            at = file.tell()
+            position = file.tell()
         except OSError:
-            at = frames.next_line_at(file)
+            position = frames.next_line_at(file)
         else:
             file.flush()
         size = os.fstat(file.fileno()).st_size
-        if "w" in file.mode and "+" not in file.mode and at != size:
-            at = 0  # what follows is not of lost steps: another rank has written it, or the program seeks
-        data = [file.name if isinstance(file.name, str) else "", file.mode, getattr(file, "encoding", None), at, size]
+        if "w" in file.mode and "+" not in file.mode and position != size:
+            position = 0  # what follows is not of lost steps: another rank has written it, or the program seeks
+        path = file.name if isinstance(file.name, str) else ""
+        data = [path, file.mode, getattr(file, "encoding", None), position, size]
     except (OSError, ValueError, AttributeError):  # it is no file on a disk, or the program will meet the error itself
         return _inert(file)
-    if at is None:
+    if position is None:
         return _hidden(file)
     return GraphNode(Kind.FILE, "file", data=data)
 
 
 def _queue(value: queue.Queue[object]) -> GraphNode:
-    waiting = list(value.queue)[:1]
-    if waiting and isinstance(waiting[0], (torch.Tensor, tuple, list, dict)):
+    head = list(value.queue)[:1]
+    if head and isinstance(head[0], (torch.Tensor, tuple, list, dict)):
         return _hidden(value)
     return _inert(value)
 
@@ -529,9 +600,15 @@ def _future(value: Future[object]) -> GraphNode:
 
 
 def _finished(result: object = None) -> Future[object]:
-    made: Future[object] = Future()
-    made.set_result(result)
-    return made
+    future: Future[object] = Future()
+    future.set_result(result)
+    return future
+
+
+def _weak_reference(target: object = None) -> object:
+    if target is None:
+        return weakref.ref(set())  # a dead reference: the set is freed at once
+    return weakref.ref(target)
 
 
 _BOUND = "method in C"
@@ -541,7 +618,7 @@ _JOINERS: dict[str, Callable[..., object]] = {
     "dict_items": dict.items,
     "method": types.MethodType,
     "partial": lambda function, args, keywords: functools.partial(function, *args[:], **dict.copy(keywords)),
-    REFERENCE: lambda target=None: weakref.ref(set() if target is None else target),
+    REFERENCE: _weak_reference,
     "slice": slice,
     ID: id,
     FINISHED: _finished,

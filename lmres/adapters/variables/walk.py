@@ -39,7 +39,14 @@ _HOLDERS = 3
 """Of an item that is counted: its list, a slice of that, and the call."""
 _SIZED = (list, dict, tuple, set, frozenset, str, bytes, *views.CONTAINERS)
 _paused: list[bool] = []
-os.register_at_fork(after_in_child=lambda: gc.enable() if _paused else None)  # another thread may fork during a walk
+
+
+def _enable_gc_in_child() -> None:
+    if _paused:  # another thread may fork during a walk
+        gc.enable()
+
+
+os.register_at_fork(after_in_child=_enable_gc_in_child)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -75,62 +82,80 @@ def walk(
     tensors = Tensors(baseline, kept, scratch, guesses)
     objects: list[Any] = [None]
     parts: dict[int, list[int]] = {}
-    skipped = set(map(id, left_out))
-    is_first = not baseline.graph
+    excluded_ids = set(map(id, left_out))
+    is_baseline = not baseline.graph
 
-    def part(value: object) -> Part:
+    def to_part(value: object) -> Part:
         if type(value) is str and len(value) <= MAX_TEXT:
             return value
-        value = value.source if type(value) is Counted else value
-        known = parts.get(id(value))
-        if known is None:
-            known = [len(objects)]
-            parts[id(value)] = known
+        if type(value) is Counted:
+            value = value.source
+        reference = parts.get(id(value))
+        if reference is None:
+            reference = [len(objects)]
+            parts[id(value)] = reference
             objects.append(value)
-        return known
+        return reference
 
-    def parts_of(held: Sequence[Any]) -> Sequence[Part]:
-        if len(held) > LONG_FROM and set(map(type, held)) <= NUMBERS:
-            return held
-        return [each if type(each) in NUMBERS else part(each) for each in held]
+    def to_parts(children: Sequence[Any]) -> Sequence[Part]:
+        if len(children) > LONG_FROM and set(map(type, children)) <= NUMBERS:
+            return children
+        return [child if type(child) in NUMBERS else to_part(child) for child in children]
 
     with quiet(), _uncollected():
-        graph = [GraphNode(Kind.SCOPE, "", list(roots), parts_of(list(roots.values())))]
+        graph = [GraphNode(Kind.SCOPE, "", list(roots), to_parts(list(roots.values())))]
         for value in itertools.islice(objects, 1, None):  # the list grows
-            first = None if is_first else baseline.index_of(value)
-            if id(value) in skipped or (largest and _elements(value) > largest):
+            baseline_index = None if is_baseline else baseline.index_of(value)
+            if id(value) in excluded_ids or (largest and _elements(value) > largest):
                 node = GraphNode(Kind.INERT, label_of(type(value)))
             elif len(graph) > MAX_NODES:
                 node = GraphNode(Kind.HIDDEN, label_of(type(value)))
             else:
-                node = _node(value, baseline, first, guesses)
+                node = _node(value, baseline, baseline_index, guesses)
+
             if node.kind not in IMMUTABLE:
-                node.first = first
-                if is_first:
+                node.first = baseline_index
+                if is_baseline:
                     baseline.add(value, len(graph))
+
             if node.kind is Kind.TENSOR:
                 tensors.describe(node, value)
             elif node.kind is Kind.ARRAY:
                 tensors.describe_array(node, value)
-            elif node.kind is Kind.SCOPE and is_first:  # without what the first round of a loop has made
-                held = zip(node.names, node.values, strict=True)
-                old = {name: each for name, each in held if name not in (node.data or ()) or type(each) in ATOMS}
-                node.names, node.values, node.items = list(old), list(old.values()), ()
-            elif node.kind is Kind.ITERATOR and is_first:
-                node.names = node.values = ()  # what it has stored is of the first round
-            elif node.label == "itertools:cycle" and any(_bytes(state[0]) > MAX_BYTES for state in node.values):
+            elif is_baseline and node.kind in (Kind.SCOPE, Kind.ITERATOR):
+                _drop_loop_state(node)
+            elif node.label == "itertools:cycle" and any(_bytes(saved) > MAX_BYTES for saved, *_ in node.values):
                 node = GraphNode(Kind.HIDDEN, node.label)  # it may have stored a whole data set
+
             if node.values:
-                node.values = parts_of(node.values)
+                node.values = to_parts(node.values)
             if node.items:
-                node.items, node.keys = parts_of(node.items), node.keys and parts_of(node.keys)
+                node.items = to_parts(node.items)
+                if node.keys:
+                    node.keys = to_parts(node.keys)
             graph.append(node)
+
         _show_ids(graph, objects, parts)
         tensors.join_views(parts)
         stored, rows = tensors.stored()
-    if is_first:
+    if is_baseline:
         baseline.graph = graph
     return Walk(graph=graph, objects=objects, tensors=stored, parts=rows)
+
+
+def _drop_loop_state(node: GraphNode) -> None:
+    """Remove what the first iteration created from the baseline's node of a scope or an iterator."""
+    if node.kind is Kind.ITERATOR:
+        node.names = ()
+        node.values = ()
+        return
+
+    loop_variables = node.data or ()
+    variables = zip(node.names, node.values, strict=True)
+    from_setup = {name: value for name, value in variables if name not in loop_variables or type(value) in ATOMS}
+    node.names = list(from_setup)
+    node.values = list(from_setup.values())
+    node.items = ()
 
 
 @contextlib.contextmanager
@@ -151,8 +176,13 @@ def _uncollected() -> Iterator[None]:
 def _node(value: object, baseline: Baseline, first: int | None, guesses: list[Guess] | None) -> GraphNode:
     """An object that cannot be read costs the level ``exact`` and is named, but the rest is captured."""
     try:
-        is_long = issubclass(type(value), _SIZED) and _length(value) > LONG_FROM
-        return (_long(value, baseline, first, guesses) or _log(value) if is_long else None) or views.look(value)
+        if issubclass(type(value), _SIZED) and _length(value) > LONG_FROM:
+            node = _long(value, baseline, first, guesses)
+            if node is None:
+                node = _log(value)
+            if node is not None:
+                return node
+        return views.look(value)
     except LmresError:
         raise
     except Exception as error:  # its class decides what is raised
@@ -163,26 +193,28 @@ def _node(value: object, baseline: Baseline, first: int | None, guesses: list[Gu
 def _show_ids(graph: Graph, objects: list[object], parts: Mapping[int, list[int]]) -> None:
     """Let the ids of walked objects in containers stand for these objects, which have other ids in the next process."""
 
-    def shown(part: Part) -> Part:
+    def replace_id(part: Part) -> Part:
         if type(part) is not int or part not in parts or graph[parts[part][0]].kind in IMMUTABLE:
             return part
         graph.append(GraphNode(Kind.TUPLE, views.ID, items=[parts[part]]))
         objects.append(part)
         return [len(graph) - 1]
 
-    for node in [each for each in graph if each.items]:
+    containers = [node for node in graph if node.items]
+    for node in containers:
         if node.keys and type(node.keys[0]) is int and node.keys[0] > _LEAST_ID:
-            node.keys = list(map(shown, node.keys))
+            node.keys = list(map(replace_id, node.keys))
         if type(node.items[0]) is int and node.items[0] > _LEAST_ID:
-            node.items = list(map(shown, node.items))
+            node.items = list(map(replace_id, node.items))
 
 
 def _length(value: Any) -> int:
     """Return the length of a container without its own code, 0 if it has attributes too."""
-    kind = type(value)
-    if kind.__dictoffset__ and object.__getattribute__(value, "__dict__"):
+    cls = type(value)
+    if cls.__dictoffset__ and object.__getattribute__(value, "__dict__"):
         return 0
-    return int(next(base for base in _SIZED if issubclass(kind, base)).__len__(value))
+    builtin_base = next(base for base in _SIZED if issubclass(cls, base))
+    return int(builtin_base.__len__(value))
 
 
 def _elements(value: Any) -> int:
@@ -207,6 +239,7 @@ def _long(value: Any, baseline: Baseline, first: int | None, guesses: list[Guess
         return GraphNode(Kind.LONG, label, data=digest_of_long(value))
     if first is not None and baseline.is_constant_long(value, guesses):
         return GraphNode(Kind.LONG, label, data=baseline.graph[first].data)
+
     if set(map(type, sample)) <= ATOMS:
         fits = count <= MAX_ATOMS
     else:
@@ -218,21 +251,28 @@ def _long(value: Any, baseline: Baseline, first: int | None, guesses: list[Guess
 
 def _log(value: Any) -> GraphNode | None:
     """Return the node of a list that begins with many dictionaries of atoms, which only the list holds."""
-    if type(value) is list and type(value[0]) is dict:
-        older = value[:-LONG_FROM]
-    else:
-        older = []
-    del older[len(list(itertools.takewhile(_HOLDERS.__ge__, map(sys.getrefcount, older)))) :]
+    if type(value) is not list or type(value[0]) is not dict:
+        return None
+
+    # Stop at the first item that something else references. A log can be very long, so all loops here run in C.
+    older = value[:-LONG_FROM]
+    refcounts = map(sys.getrefcount, older)
+    unshared_count = len(list(itertools.takewhile(_HOLDERS.__ge__, refcounts)))
+    del older[unshared_count:]
     if len(older) < 4 * LONG_FROM or set(map(type, older)) != {dict}:
         return None
-    parts = itertools.chain(set().union(*older), itertools.chain.from_iterable(map(dict.values, older)))
-    if not set(map(type, parts)) <= ATOMS:
+
+    keys = set().union(*older)
+    values = itertools.chain.from_iterable(map(dict.values, older))
+    if not set(map(type, itertools.chain(keys, values))) <= ATOMS:
         return None
     return GraphNode(Kind.OBJECT, "builtins:list", items=[Records(encode(older)), *value[len(older) :]])
 
 
 def _bytes(container: Any) -> int:
     """Estimate the size of the tensors in a container."""
-    sample = sample_of(container)[:: LONG_FROM // 4] if container else []
-    size = sum(each.numel() * each.element_size() for each in leaves(sample) if isinstance(each, torch.Tensor))
+    if not container:
+        return 0
+    sample = sample_of(container)[:: LONG_FROM // 4]
+    size = sum(leaf.numel() * leaf.element_size() for leaf in leaves(sample) if isinstance(leaf, torch.Tensor))
     return int(size * len(container) // max(1, len(sample)))

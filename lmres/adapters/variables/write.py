@@ -37,7 +37,7 @@ from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.nodes import ATOMS, BESIDE, IMMUTABLE, Graph, GraphNode, Kind, Part, decode, is_node, same
 from lmres.adapters.variables.opaque import hides
 from lmres.adapters.variables.scopes import Scope, is_own_module
-from lmres.adapters.variables.tensors import Described, ValueSource
+from lmres.adapters.variables.tensors import SHAPE_FIELD, SOURCE_FIELD, Described, ValueSource
 from lmres.adapters.variables.walk import Walk
 from lmres.adapters.variables.write_tensors import TensorWriter, file_at
 from lmres.errors import LmresError
@@ -79,7 +79,7 @@ class WriteRules:
     renames: Mapping[str, str] = field(default_factory=dict)
     replaced: Collection[tuple[object, object]] = ()
     process_ids: Collection[tuple[object, object]] = ()
-    overrules: Callable[[Any, Any, Any], bool] = lambda name, then, now: False
+    overrules: Callable[[Any, Any, Any], bool] = lambda name, saved, live: False
     own: Collection[int] = ()
     in_place: Mapping[int, object] = field(default_factory=dict)
     has_new_length: bool = False
@@ -122,12 +122,18 @@ class _SetUps:
         self._graph = graph
         self._rules = rules
         self.first = first or []
-        self.fresh = list(fresh.graph) if fresh is not None else []
-        self.objects = fresh.objects if fresh is not None else []
+        self.fresh: Graph = []
+        self.objects: list[Any] = []
         """The object of each node of ``fresh``."""
+        self._pairs: dict[int, int] = {}
+        if fresh is not None:
+            self.fresh = list(fresh.graph)
+            self.objects = fresh.objects
+            if first:
+                self._pairs = compare.pairs(first, fresh.graph)
+
         self.ids = set(map(id, self.objects))
-        self._pairs = compare.pairs(first, fresh.graph) if first and fresh is not None else {}
-        self.reserved = {id(self.objects[twin]) for twin in map(self.twin_of, graph) if twin is not None}
+        self.reserved = {id(self.objects[match]) for match in map(self.twin_of, graph) if match is not None}
         """The ids of the objects that have a captured node of their own."""
         self._is_aligned = False
 
@@ -135,8 +141,8 @@ class _SetUps:
     def dataset_items(self) -> set[int]:
         """The ids of the objects in long containers that were not captured. A batch may consist of such objects, and
         writing the captured batch into them would change the dataset."""
-        twins = (self.twin_of(node) for node in self._graph if node.kind is Kind.LONG)
-        return {id(each) for twin in twins if twin is not None for each in objects_in(self.objects[twin])}
+        matches = (self.twin_of(node) for node in self._graph if node.kind is Kind.LONG)
+        return {id(item) for match in matches if match is not None for item in objects_in(self.objects[match])}
 
     def align_at_first_forward(self) -> None:
         """Remove the differences between the baselines that exist only because they were taken at different moments.
@@ -144,31 +150,33 @@ class _SetUps:
         The earlier one may be from the first forward, while ours is from before the loop. So a counter that is 1 there
         and 0 here would look like a new setting whenever a snapshot has 1 too.
         """
-        for index, twin in self._pairs.items():
-            first = self.first[index]
-            fresh = self.fresh[twin]
-            if not index or first.kind not in (Kind.OBJECT, Kind.SCOPE) or first.kind is not fresh.kind:
+        for index, match in self._pairs.items():
+            old_node = self.first[index]
+            new_node = self.fresh[match]
+            if not index or old_node.kind not in (Kind.OBJECT, Kind.SCOPE) or old_node.kind is not new_node.kind:
                 continue
-            if first.values == fresh.values and first.items == fresh.items:
+            if old_node.values == new_node.values and old_node.items == new_node.items:
                 continue
-            ours = fresh.parts()
+
+            new_parts = new_node.parts()
             differing = {
-                place: part
-                for place, part in first.parts().items()
-                if not is_node(part) and not same(part, ours.get(place, part))
+                key: part
+                for key, part in old_node.parts().items()
+                if not is_node(part) and not same(part, new_parts.get(key, part))
             }
             if not differing:
                 continue
-            holder = self.objects[twin]
-            if first.kind is Kind.SCOPE:
+
+            holder = self.objects[match]
+            if old_node.kind is Kind.SCOPE:
                 live = holder.variables()
             else:
                 live = views.look(holder).parts()
-            fresh = copy.copy(fresh)
-            self.fresh[twin] = fresh
-            for place, part in differing.items():
-                if _is_same(part, live.get(place, MISSING)):
-                    fresh.set_parts([place], part)
+            new_node = copy.copy(new_node)
+            self.fresh[match] = new_node
+            for key, part in differing.items():
+                if _is_same(part, live.get(key, MISSING)):
+                    new_node.set_parts([key], part)
         self._is_aligned = True
 
     def twin_of(self, node: GraphNode) -> int | None:
@@ -181,23 +189,27 @@ class _SetUps:
         """Return whether the loop has not changed this place, and the new set-up has put something else there."""
         if not compare.is_unchanged(self._graph, part, self.first, was.first):
             return False
-        is_first_number = self._rules.is_same_start and type(part) in (int, float)
-        if live is None and (is_first_number or (is_node(part) and self._is_of_first_round(self._graph[part[0]]))):
-            return False
+        if live is None:
+            if self._rules.is_same_start and type(part) in (int, float):
+                return False
+            if is_node(part) and self._is_of_first_round(self._graph[part[0]]):
+                return False
+
         # Without a warm-up iteration, the baselines cannot be aligned. The command is the same, so an integer that
         # still has an initial value here is a counter that the first iteration advances.
         is_initial = type(part) is type(live) is int and live in (0, -1) and (part, live) not in self._rules.process_ids
         if is_initial and self._rules.is_same_start and not self._is_aligned:
             return False
+
         if not is_node(was.fresh):
             is_untouched = same(was.fresh, live)
         else:
             is_untouched = self.objects[was.fresh[0]] is live
             if is_node(part):
-                then = self._graph[part[0]]
-                now = self.fresh[was.fresh[0]]
-                is_other_value = then.kind is Kind.VALUE and not same(then.data, now.data)
-                is_other_class = then.label != now.label and then.kind is not Kind.GENERATOR
+                saved_node = self._graph[part[0]]
+                new_node = self.fresh[was.fresh[0]]
+                is_other_value = saved_node.kind is Kind.VALUE and not same(saved_node.data, new_node.data)
+                is_other_class = saved_node.label != new_node.label and saved_node.kind is not Kind.GENERATOR
                 return is_untouched and (is_other_value or is_other_class)
         return is_untouched and not same(part, was.fresh) and not self._rules.overrules(name, part, live)
 
@@ -207,27 +219,34 @@ class _SetUps:
             return False
         if was.fresh.kind is not was.first.kind:  # the loop has replaced it before its first forward
             return False
-        is_other = list(node.places()) == list(was.first.places()) != list(was.fresh.places())
-        return is_other and bool(was.fresh.items or not self._is_of_first_round(node))
+        is_resized = list(node.places()) == list(was.first.places()) != list(was.fresh.places())
+        return is_resized and bool(was.fresh.items or not self._is_of_first_round(node))
 
     def lacks(self, node: GraphNode, live: Any) -> bool:
         """Return whether the set-up has not made this constant. Then the first round had, such as a row in a shuffle
         buffer, and what stands in its place now may be another one."""
-        if live is MISSING or id(live) in self.ids:
-            return live is MISSING
-        digest = digest_of_tensor if node.kind is Kind.TENSOR else digest_of_array
-        return bool(digest(live) != Described(*node.data).where)
+        if live is MISSING:
+            return True
+        if id(live) in self.ids:
+            return False
+        if node.kind is Kind.TENSOR:
+            digest = digest_of_tensor(live)
+        else:
+            digest = digest_of_array(live)
+        return bool(digest != Described(*node.data).where)
 
     def _is_of_first_round(self, node: GraphNode) -> bool:
         """Return whether the loop has made this for a place that is empty now. The earlier baseline is from the first
         forward, so it has the buffers, numbers and generators that the first round makes before that."""
-        held = (node, *(self._graph[each[0]] for each in node.items if is_node(each)))
-        tensors = [each.data[0] for each in held if each.kind in (Kind.TENSOR, Kind.ARRAY)]
-        has_numbers = node.kind is Kind.STATE or any(type(each) in (int, float) for each in node.items)
-        if self._rules.is_same_start and (tensors or has_numbers):
+        children = [self._graph[item[0]] for item in node.items if is_node(item)]
+        value_sources = [
+            member.data[SOURCE_FIELD] for member in (node, *children) if member.kind in (Kind.TENSOR, Kind.ARRAY)
+        ]
+        has_numbers = node.kind is Kind.STATE or any(type(item) in (int, float) for item in node.items)
+        if self._rules.is_same_start and (value_sources or has_numbers):
             return True
-        is_reserved = bool(node.items) and all(each is None for each in node.items)
-        return (ValueSource.STORED in tensors or is_reserved) and not self._rules.is_switched_off
+        is_preallocated = bool(node.items) and all(item is None for item in node.items)
+        return (ValueSource.STORED in value_sources or is_preallocated) and not self._rules.is_switched_off
 
 
 class GraphWriter:
@@ -274,20 +293,26 @@ class GraphWriter:
     def write(self, roots: Mapping[str, object]) -> dict[str, Any]:
         """Write everything. Return for each root what is in its place now. Raises TooShort."""
         self._depth = _Depth.ALL
-        for self._round in range(MAX_ROUNDS):
-            found = self._write(roots)
-            if not self._has_moved and self._round:
+        for sweep in range(MAX_ROUNDS):
+            self._round = sweep
+            restored = self._write(roots)
+            if sweep > 0 and not self._has_moved:
                 break
-            roots = {**roots, **{k: v for k, v in found.items() if k[0] != BESIDE and v is not MISSING}}
-        return found
+            new_roots = {name: value for name, value in restored.items() if name[0] != BESIDE and value is not MISSING}
+            roots = {**roots, **new_roots}
+        return restored
 
     def write_states(self, roots: Mapping[str, object], states: Mapping[Any, torch.Tensor]) -> None:
         """Write once more if variables hold tensors of the optimizers' states, as ``state_dict()`` gives them. These
         exist only after the restore. ``states``: the tensors by their ``where``."""
-        tensors = ((at, Described(*node.data)) for at, node in enumerate(self._graph) if node.kind is Kind.TENSOR)
-        kept = {at: tuple(each.where) for at, each in tensors if each.holds == ValueSource.KEPT and each.where}
-        if found := {at: states[where] for at, where in kept.items() if where in states}:
-            self._of_models |= found
+        aliases = {}
+        for index, node in enumerate(self._graph):
+            if node.kind is Kind.TENSOR:
+                info = Described(*node.data)
+                if info.holds == ValueSource.KEPT and info.where and tuple(info.where) in states:
+                    aliases[index] = states[tuple(info.where)]
+        if aliases:
+            self._of_models |= aliases
             self._write(roots)
 
     def note_first_forward(self) -> None:
@@ -311,17 +336,19 @@ class GraphWriter:
         self.problems = []
         self.lost = set()
         names.forget_classes()
-        first, fresh = (graph[0].parts() if graph else {} for graph in (self._set_ups.first, self._set_ups.fresh))
-        found = {}
+
+        old_roots = compare.root_parts(self._set_ups.first)
+        new_roots = compare.root_parts(self._set_ups.fresh)
+        restored = {}
         self._is_outermost = self._rules.has_new_length
-        for is_beside in (False, True):
-            self._builds = self._depth is _Depth.ALL and not is_beside
+        for is_extra_root in (False, True):
+            self._builds = self._depth is _Depth.ALL and not is_extra_root
             for name, part in self._graph[0].parts().items():
-                if (name[0] == BESIDE) is is_beside and (name in roots or is_beside):
-                    was = _Was(first.get(name, MISSING), fresh.get(name, MISSING))
-                    found[name] = self._place(part, roots.get(name, MISSING), was)
+                if (name[0] == BESIDE) is is_extra_root and (name in roots or is_extra_root):
+                    setup_parts = _Was(old_roots.get(name, MISSING), new_roots.get(name, MISSING))
+                    restored[name] = self._place(part, roots.get(name, MISSING), setup_parts)
             self._drain()
-        return found
+        return restored
 
     def _drain(self) -> None:
         while self._waiting:
@@ -348,69 +375,77 @@ class GraphWriter:
     def _place(self, part: Part, live: object, was: _Was = _NEW, *, is_member: bool = False) -> object:
         """Return the object for a part, or ``MISSING``. ``is_member``: it is a parameter or buffer of a module."""
         if not is_node(part):
-            return self._renamed(part) if type(part) is str else part
+            if type(part) is str:
+                return self._renamed(part)
+            return part
+
         index = part[0]
-        node = self._graph[part[0]]
+        node = self._graph[index]
         live = bare(live)
         if index in self._rules.own or (self._depth is _Depth.PLAIN and node.kind not in IMMUTABLE):
             return live
         if node.is_record and not self._rules.renames and id(live) not in self._rules.in_place:
             return self._record(index, node)
-        set_ups = self._set_ups
-        first = compare.first_of(self._graph, part, set_ups.first, was.first)
+
+        baselines = self._set_ups
+        old_node = compare.first_of(self._graph, part, baselines.first, was.first)
         if node.kind in IMMUTABLE:
-            fresh = set_ups.fresh[was.fresh[0]] if is_node(was.fresh) else None
-            return self._tried(lambda: self._immutable(node, live, _Nodes(first, fresh)))
-        if node.kind is Kind.TENSOR and node.data[0] == ValueSource.KEPT:
-            return self._of_model(index, node, live, first, is_member=is_member)
-        if index not in self._placed:
-            twin = None if first is None else self._twin(node, first, live, was)
-            if twin is None:
-                if node.kind is Kind.OBJECT and id(live) in set_ups.dataset_items:
-                    live = MISSING
-                is_free = id(live) not in self._taken and id(live) not in set_ups.reserved
-                target = live if is_free else MISSING
-                like = live
-                nodes = _Nodes()
-            else:
-                target = set_ups.objects[twin]
-                like = target
-                nodes = _Nodes(first, set_ups.fresh[twin])
-            made = self._tried(lambda: self._mutable(index, target, like, nodes, is_member))
-            if made is MISSING:
-                return MISSING
-            self._placed[index] = made
-            self._taken.add(id(made))
-        return self._placed[index]
+            new_node = baselines.fresh[was.fresh[0]] if is_node(was.fresh) else None
+            return self._tried(lambda: self._immutable(node, live, _Nodes(old_node, new_node)))
+        if node.kind is Kind.TENSOR and node.data[SOURCE_FIELD] == ValueSource.KEPT:
+            return self._of_model(index, node, live, old_node, is_member=is_member)
+        if index in self._placed:
+            return self._placed[index]
+
+        match = None
+        if old_node is not None:
+            match = self._twin(node, old_node, live, was)
+        if match is None:
+            if node.kind is Kind.OBJECT and id(live) in baselines.dataset_items:
+                live = MISSING
+            is_free = id(live) not in self._taken and id(live) not in baselines.reserved
+            target = live if is_free else MISSING
+            template = live
+            nodes = _Nodes()
+        else:
+            target = baselines.objects[match]
+            template = target
+            nodes = _Nodes(old_node, baselines.fresh[match])
+
+        restored = self._tried(lambda: self._mutable(index, target, template, nodes, is_member))
+        if restored is not MISSING:
+            self._placed[index] = restored
+            self._taken.add(id(restored))
+        return restored
 
     def _record(self, index: int, node: GraphNode) -> object:
         """Return a plain list or dictionary of atoms, by a short way: a log may have very many."""
         if index not in self._placed:
-            made = self._built.setdefault(index, [] if node.keys is None else {})
-            self._placed[index] = made
-            made.clear()
+            container = self._built.setdefault(index, [] if node.keys is None else {})
+            self._placed[index] = container
+            container.clear()
             if node.keys is None:
-                made.extend(node.items)
+                container.extend(node.items)
             else:
-                made.update(zip(node.keys, node.items, strict=True))
-            self._taken.add(id(made))
+                container.update(zip(node.keys, node.items, strict=True))
+            self._taken.add(id(container))
         return self._placed[index]
 
     def _twin(self, node: GraphNode, first: GraphNode, live: object, was: _Was) -> int | None:
         """Return the node of this process's set-up whose object gets the captured node, or None."""
-        twin = self._set_ups.twin_of(node)
+        match = self._set_ups.twin_of(node)
         # The head of a loop may have made this object. The earlier baseline is from the first forward, so it has it.
         is_new_here = was.first == [node.first] and id(live) not in self._set_ups.ids
-        if twin is None or (is_new_here and _view(live, node, looks=False) is not None):
+        if match is None or (is_new_here and _view(live, node, looks=False) is not None):
             return None
-        found = self._set_ups.objects[twin]
-        if found is live or type(found) not in (dict, list) or node.kind is not Kind.OBJECT:
-            return twin
+        candidate = self._set_ups.objects[match]
+        if candidate is live or type(candidate) not in (dict, list) or node.kind is not Kind.OBJECT:
+            return match
         # A container in a new place may only have the address of one that the set-up had made and the program had
         # dropped. Here that one may still be in use.
         has_other_keys = bool(node.keys and first.keys) and set(node.places()).isdisjoint(first.places())
         if self._depth is _Depth.ALL and not has_other_keys:
-            return twin
+            return match
         return None
 
     def _renamed(self, text: str) -> str:
@@ -420,7 +455,7 @@ class GraphWriter:
         return text
 
     def _renamed_record(self, record: dict[Any, Any]) -> dict[Any, Any]:
-        return {self._place(k, MISSING): self._place(v, MISSING) for k, v in record.items()}
+        return {self._place(key, MISSING): self._place(value, MISSING) for key, value in record.items()}
 
     def _immutable(self, node: GraphNode, live: Any, was: _Nodes) -> object:
         if node.kind is Kind.SCOPE:
@@ -428,17 +463,16 @@ class GraphWriter:
             return live
         view = _view(live, node)
         if node.kind is Kind.VALUE:
+            data = node.data
             if node.label in values.PATHS:
-                data = self._renamed(node.data)
-            else:
-                data = node.data
-            is_there = view and same(view.data, data)
-            if is_there:
+                data = self._renamed(data)
+            if view and same(view.data, data):
                 return live
             return values.make_value(GraphNode(node.kind, node.label, data=data))
+
         if self._set_ups.has_new_size(node, was) and view:
             return live
-        items = self._items(node, view, was)[1]
+        _, items = self._items(node, view, was)
         if view and len(items) == len(view.items) and all(map(_is_same, items, view.items)):
             return live
         self._drain()  # a partial copies its keywords
@@ -450,48 +484,53 @@ class GraphWriter:
     def _mutable(self, index: int, live: object, like: object, was: _Nodes, is_member: bool) -> object:
         """Write an object that can change. ``live``: the one that may be changed. ``like``: one whose parts may be."""
         node = self._graph[index]
-        alike = live if _view(live, node, looks=False) is not None else MISSING
+        target = live if _view(live, node, looks=False) is not None else MISSING
         match node.kind:
             case Kind.OBJECT:
-                return self._object(index, alike, like, was)
+                return self._object(index, target, like, was)
             case Kind.TENSOR | Kind.ARRAY:
-                return self._tensor(index, alike, like, was, is_member)
+                return self._tensor(index, target, like, was, is_member)
             case _ if self._depth is not _Depth.ALL:
                 pass
             case Kind.STATE if values.is_table(node) and was.first is not None and was.first.data == node.data:
                 pass  # the set-up has made it
             case Kind.STATE if not (self._round and node.label == values.SHARED):  # loader workers count on in it
-                return values.with_state(node, alike)
+                return values.with_state(node, target)
             case Kind.FILE:
-                return file_at(node, self._renamed(node.data[0]), live)
+                path, *_ = node.data
+                return file_at(node, self._renamed(path), live)
             case Kind.PASS:
                 parts = node.parts()
-                moved, has_moved = self._rules.move_pass(node, live, lambda name, now: self._whole(parts[name], now))
+                iterator, has_moved = self._rules.move_pass(node, live, lambda name, old: self._whole(parts[name], old))
                 self._has_moved |= has_moved
-                return moved if self._builds or moved is live else MISSING
+                if self._builds or iterator is live:
+                    return iterator
+                return MISSING
             case Kind.GENERATOR if not hides(self._graph, [index], self._rules.own):
                 return self._generator(index, live, was)
             case Kind.ITERATOR if not hides(self._graph, [index], self._rules.own):
                 return self._iterator(node, like)
-        return alike
+        return target
 
     def _whole(self, part: Part, live: object) -> Any:
-        made = self._place(part, live)
+        restored = self._place(part, live)
         self._drain()
-        return made
+        return restored
 
     # -- objects -------------------------------------------------------------------------------------------------------
 
     def _object(self, index: int, live: object, like: object, was: _Nodes) -> object:
         node = self._graph[index]
-        is_ours = self._built.get(index) is live or id(live) in self._rules.in_place
-        if was.first is None and type(live) in views.CONTAINERS and not is_ours:
+        can_overwrite = self._built.get(index) is live or id(live) in self._rules.in_place
+        if was.first is None and type(live) in views.CONTAINERS and not can_overwrite:
             live = MISSING
+
         if live is not MISSING:
             like = live
         elif node.data == views.NAMED:
-            live = like if _view(like, node) is not None else self._function(node)
-            like = live
+            if _view(like, node) is None:
+                like = self._function(node)
+            live = like
         elif self._rules.makes_objects or _view(like, node) is not None or not self._is_of_library(node):
             live = views.empty(node, like)
             self._built[index] = live
@@ -499,10 +538,11 @@ class GraphWriter:
                 self._libraries |= names.libraries_of(map(names.label_of, type(live).__mro__))
             if not self._builds and isinstance(live, _BUILT_BY_PROGRAM):
                 return MISSING
-        kind = type(live)
-        is_iterable = hasattr(kind, "__iter__") or hasattr(kind, "__next__")
-        is_data = is_iterable and not issubclass(kind, (*views.CONTAINERS, torch.nn.Module, type))
-        if live is not MISSING and (self._depth is _Depth.ALL or not is_data):
+
+        cls = type(live)
+        is_iterable = hasattr(cls, "__iter__") or hasattr(cls, "__next__")
+        is_data_source = is_iterable and not issubclass(cls, (*views.CONTAINERS, torch.nn.Module, type))
+        if live is not MISSING and (self._depth is _Depth.ALL or not is_data_source):
             self._waiting.append(lambda: self._fill(node, live, like, was))
         return live
 
@@ -510,11 +550,11 @@ class GraphWriter:
         return not is_own_module(node.label.partition(":")[0]) and bool(names.libraries_of([node.label]))
 
     def _function(self, node: GraphNode) -> object:
-        found = names.find_callable(node.label, self._libraries)
+        function = names.find_callable(node.label, self._libraries)
         code = node.parts().get(views.CODE)
-        is_found = code is None or (type(found) is types.FunctionType and names.label_of_code(found) == code)
-        if is_found:
-            return found
+        has_same_code = code is None or (type(function) is types.FunctionType and names.label_of_code(function) == code)
+        if has_same_code:
+            return function
         return names.new_closure(node.label, str(code), self._libraries)
 
     def _fill(self, node: GraphNode, target: object, like: object, was: _Nodes) -> None:
@@ -522,75 +562,98 @@ class GraphWriter:
         if view is not None and view.kind is Kind.STATE:  # formats 5 and 6 have the parts of Grain's iterators
             return
         self._fill_attributes(node, target, view, was, is_new=target is not like)
-        if isinstance(target, views.CONTAINERS):
-            keys, items = self._items(node, view, was)
-            if items and type(items[0]) is values.Records:
-                older = decode(items[0], list[dict[Any, Any]])
-                items[:1] = map(self._renamed_record, older) if self._rules.renames else older
-            is_set = isinstance(target, set)
-            is_stale = False
-            if any(map(is_node, node.items if is_set else node.keys or ())):
-                self._drain()  # an object is hashed by its parts, which may have changed since it was put in
-                has: Any = set.__contains__ if is_set else dict.__contains__
-                is_stale = not all(has(target, each) for each in (items if is_set else keys or ()))
-            if view is not None and target is like:
-                old = [*(view.keys or ()), *view.items]
-            else:
-                old = None
-            new = [*(keys or ()), *items]
-            if is_stale or old is None or len(old) != len(new) or not all(map(_is_same, old, new)):
-                views.set_items(target, keys, items)
+        if not isinstance(target, views.CONTAINERS):
+            return
+
+        keys, items = self._items(node, view, was)
+        if items and type(items[0]) is values.Records:
+            records = decode(items[0], list[dict[Any, Any]])
+            if self._rules.renames:
+                records = [self._renamed_record(record) for record in records]
+            items[:1] = records
+
+        # An object is hashed by its parts, which may have changed since it was put in.
+        needs_rehash = False
+        if isinstance(target, set):
+            if any(map(is_node, node.items)):
+                self._drain()
+                needs_rehash = not all(set.__contains__(target, item) for item in items)
+        elif any(map(is_node, node.keys or ())):
+            self._drain()
+            mapping: Any = target
+            needs_rehash = not all(dict.__contains__(mapping, key) for key in keys or ())
+
+        if not needs_rehash and view is not None and target is like:
+            old_contents = [*(view.keys or ()), *view.items]
+            new_contents = [*(keys or ()), *items]
+            if len(old_contents) == len(new_contents) and all(map(_is_same, old_contents, new_contents)):
+                return
+        views.set_items(target, keys, items)
 
     def _fill_attributes(
         self, node: GraphNode, target: object, view: GraphNode | None, was: _Nodes, *, is_new: bool = False
     ) -> None:
+        live_attributes = {}
         if view is not None:
-            here = dict(zip(view.names, view.values, strict=True))
-        else:
-            here = {}
-        first = compare.unassigned(node, was.first)
-        fresh = was.fresh.parts() if was.fresh is not None else {}
-        is_inner = node.kind is Kind.SCOPE and was.first is None
+            live_attributes = dict(zip(view.names, view.values, strict=True))
+        old_parts = compare.unassigned(node, was.first)
+        new_parts = compare.parts_or_empty(was.fresh)
+        is_called_by_loop = node.kind is Kind.SCOPE and was.first is None
         is_module = issubclass(type(target), torch.nn.Module)
+
         for name, part in zip(node.names, node.values, strict=True):
-            live = here.get(name, MISSING)
-            is_argument = is_inner and type(live) in ATOMS and name not in (node.data or ())
+            live = live_attributes.get(name, MISSING)
+            is_argument = is_called_by_loop and type(live) in ATOMS and name not in (node.data or ())
             if is_argument and (part, live) in self._rules.replaced:
                 continue
-            place = _Was(first.get(name, MISSING), fresh.get(name, MISSING))
-            value = self._merged(name, part, live, place, is_member=is_module and name[0] in ".:")
+            setup_parts = _Was(old_parts.get(name, MISSING), new_parts.get(name, MISSING))
+            is_parameter_or_buffer = is_module and name[0] in ".:"
+            value = self._merged(name, part, live, setup_parts, is_member=is_parameter_or_buffer)
             if value is not MISSING and name[0] != BESIDE and (is_new or not _is_same(value, live)):
                 views.set_attribute(target, name, value)
+
         if node.kind is Kind.OBJECT and self._depth is _Depth.ALL and not is_new:
-            for name in sorted(here.keys() - set(node.names), reverse=True):
-                if name in first or (is_module and was.first is None and name[0] in views.MEMBERS):
+            for name in sorted(live_attributes.keys() - set(node.names), reverse=True):
+                if name in old_parts or (is_module and was.first is None and name[0] in views.MEMBERS):
                     views.set_attribute(target, name, MISSING)
 
     def _items(self, node: GraphNode, view: GraphNode | None, was: _Nodes) -> tuple[list[object] | None, list[Any]]:
         """Return the keys and the items that a container must have, without those that cannot be had."""
-        is_of_loop = was.first is None or bool(node.items and not was.first.items)
-        if is_of_loop and node.keys is None and not self._rules.renames and list not in map(type, node.items):
+        is_from_loop = was.first is None or bool(node.items and not was.first.items)
+        if is_from_loop and node.keys is None and not self._rules.renames and list not in map(type, node.items):
             return None, list(node.items)
+
+        live_items = {}
+        live_keys = []
         if view is not None:
-            here = dict(zip(view.places(), view.items, strict=True))
-        else:
-            here = {}
-        first, fresh = (each.parts() if each is not None else {} for each in was)
-        keys_here = list(view.keys or ()) if view is not None else []
-        found = {}
-        for at, (place, part) in enumerate(zip(node.places(), node.items, strict=True)):
-            live = here.get(place, MISSING)
-            item = self._merged(place, part, live, _Was(first.get(place, MISSING), fresh.get(place, MISSING)))
-            item = live if item is MISSING else item
-            key_here = keys_here[at] if at < len(keys_here) else MISSING
-            key = None if node.keys is None else self._place(node.keys[at], key_here)
+            live_items = dict(zip(view.places(), view.items, strict=True))
+            live_keys = list(view.keys or ())
+        old_parts = compare.parts_or_empty(was.first)
+        new_parts = compare.parts_or_empty(was.fresh)
+
+        entries = {}
+        for position, (part_key, part) in enumerate(zip(node.places(), node.items, strict=True)):
+            live = live_items.get(part_key, MISSING)
+            setup_parts = _Was(old_parts.get(part_key, MISSING), new_parts.get(part_key, MISSING))
+            item = self._merged(part_key, part, live, setup_parts)
+            if item is MISSING:
+                item = live
+            key = None
+            if node.keys is not None:
+                live_key = live_keys[position] if position < len(live_keys) else MISSING
+                key = self._place(node.keys[position], live_key)
             if key is not MISSING and item is not MISSING:
-                found[place] = key, item
+                entries[part_key] = key, item
+
         if view is not None and self._set_ups.has_new_size(node, was) and not self._rules.overrules("", None, None):
             keys = view.keys or [None] * len(view.items)
-            present = zip(view.places(), keys, view.items, strict=True)
-            found = {place: found.get(place, (key, item)) for place, key, item in present}
-        return None if node.keys is None else [key for key, _ in found.values()], [item for _, item in found.values()]
+            live_entries = zip(view.places(), keys, view.items, strict=True)
+            entries = {part_key: entries.get(part_key, (key, item)) for part_key, key, item in live_entries}
+
+        items = [item for _, item in entries.values()]
+        if node.keys is None:
+            return None, items
+        return [key for key, _ in entries.values()], items
 
     # -- tensors -------------------------------------------------------------------------------------------------------
 
@@ -598,146 +661,172 @@ class GraphWriter:
         self, index: int, node: GraphNode, live: object, first: GraphNode | None, *, is_member: bool
     ) -> object:
         """Return a tensor of a model. The model shows best which is which: a variable may be elsewhere in its list."""
-        twin = self._set_ups.twin_of(node)
+        match = self._set_ups.twin_of(node)
         if is_member:
-            if isinstance(live, torch.Tensor):
-                known = live
-            else:
-                known = self._of_models.get(index, MISSING)
-            live = self._tensors.kept(node, known, may_build=self._builds and twin is None)
+            if not isinstance(live, torch.Tensor):
+                live = self._of_models.get(index, MISSING)
+            live = self._tensors.kept(node, live, may_build=self._builds and match is None)
             if live is not MISSING:
                 self._of_models[index] = live
-        live = self._of_models.get(index, live if twin is None else self._set_ups.objects[twin])
+        if index in self._of_models:
+            live = self._of_models[index]
+        elif match is not None:
+            live = self._set_ups.objects[match]
         if not isinstance(live, torch.Tensor):
             return MISSING
-        described = Described(*node.data)
+
+        info = Described(*node.data)
         is_setting = False
-        if first is not None and not described.is_parameter and described.dtype != Described(*first.data).dtype:
-            live.data = live.data.to(DTYPES[described.dtype])  # the first forward has converted this buffer
-        if first is not None and twin is not None and Described(*first.data).grad == described.grad:
-            is_setting = described.grad != Described(*self._set_ups.fresh[twin].data).grad
-        if described.is_parameter and live.is_leaf and live.requires_grad != bool(described.grad) and not is_setting:
-            live.requires_grad_(bool(described.grad))
+        if first is not None and not info.is_parameter and info.dtype != Described(*first.data).dtype:
+            live.data = live.data.to(DTYPES[info.dtype])  # the first forward has converted this buffer
+        if first is not None and match is not None and Described(*first.data).grad == info.grad:
+            is_setting = info.grad != Described(*self._set_ups.fresh[match].data).grad
+        if info.is_parameter and live.is_leaf and live.requires_grad != bool(info.grad) and not is_setting:
+            live.requires_grad_(bool(info.grad))
         return live
 
     def _tensor(self, index: int, live: Any, like: object, was: _Nodes, is_member: bool) -> object:
         node = self._graph[index]
-        set_ups = self._set_ups
-        described = Described(*node.data)
-        is_old = was.first is not None and live is not MISSING
-        is_constant = described.holds == ValueSource.CONSTANT
-        if is_constant and node.first is not None and set_ups.first and set_ups.lacks(node, live):
-            if (made := self._tensors.constant(set_ups.first[node.first])) is not MISSING or live is MISSING:
-                return made
+        baselines = self._set_ups
+        info = Described(*node.data)
+        is_from_setup = was.first is not None and live is not MISSING
+        is_constant = info.holds == ValueSource.CONSTANT
+        if is_constant and node.first is not None and baselines.first and baselines.lacks(node, live):
+            tensor = self._tensors.constant(baselines.first[node.first])
+            if tensor is not MISSING or live is MISSING:
+                return tensor
             self.lost.add(index)
-        if is_constant or (described.holds == ValueSource.VIEW and is_old):
+        if is_constant or (info.holds == ValueSource.VIEW and is_from_setup):
             return live
-        rebinds = self._rules.is_at_forward and live is not MISSING and id(live) not in set_ups.ids
-        if described.holds == ValueSource.VIEW:
+
+        rebinds = self._rules.is_at_forward and live is not MISSING and id(live) not in baselines.ids
+        if info.holds == ValueSource.VIEW:
             base = self._rules.in_place.get(id(getattr(live, "_base", None)), MISSING)
-            made = self._tensors.view(node, self._place(node.items[0], base))
-            if rebinds and made is not MISSING:
-                live.data = made
-                made = live
-            return made
+            tensor = self._tensors.view(node, self._place(node.items[0], base))
+            if rebinds and tensor is not MISSING:
+                live.data = tensor
+                tensor = live
+            return tensor
+
         keeps_shape = False
-        if is_old and was.first is not None and was.fresh is not None and was.fresh.data is not None:
-            keeps_shape = was.first.data[2] == described.shape != was.fresh.data[2]
+        if is_from_setup and was.first is not None and was.fresh is not None and was.fresh.data is not None:
+            keeps_shape = was.first.data[SHAPE_FIELD] == info.shape != was.fresh.data[SHAPE_FIELD]
         if node.kind is Kind.ARRAY:
-            return self._tensors.array(node, live, in_place=is_old, keeps_shape=keeps_shape)
-        is_built = id(live) in self._rules.in_place and not described.grad
-        in_place = live is not MISSING and (is_old or is_member or described.is_parameter or is_built)
-        target = live if in_place or rebinds or described.is_sharded else like
+            return self._tensors.array(node, live, in_place=is_from_setup, keeps_shape=keeps_shape)
+
+        is_from_warmup = id(live) in self._rules.in_place and not info.grad
+        in_place = live is not MISSING and (is_from_setup or is_member or info.is_parameter or is_from_warmup)
+        target = live if in_place or rebinds or info.is_sharded else like
         # The operations of a subclass may need its attributes, which a new tensor gets only afterwards.
-        with torch._C.DisableTorchFunctionSubclass() if described.subclass else contextlib.nullcontext():
-            made = self._tensors.stored(
+        context = torch._C.DisableTorchFunctionSubclass() if info.subclass else contextlib.nullcontext()
+        with context:
+            tensor = self._tensors.stored(
                 index, node, target, in_place=in_place, keeps_shape=keeps_shape, rebinds=rebinds
             )
-        if described.subclass:
+        if info.subclass:
             attributes = {name: self._place(part, MISSING) for name, part in zip(node.names, node.values, strict=True)}
-            vars(made).update({name: value for name, value in attributes.items() if value is not MISSING})
-        if described.is_parameter and made is not MISSING:
-            made.requires_grad_(bool(described.grad))
-        return made
+            vars(tensor).update({name: value for name, value in attributes.items() if value is not MISSING})
+        if info.is_parameter and tensor is not MISSING:
+            tensor.requires_grad_(bool(info.grad))
+        return tensor
 
     # -- frames and iterators ------------------------------------------------------------------------------------------
 
     def _fill_scope(self, node: GraphNode, scope: Scope, was: _Nodes, *, with_loops: bool = True) -> None:
-        view = GraphNode(node.kind, "", list(found := scope.variables()), list(found.values()))
+        variables = scope.variables()
+        view = GraphNode(node.kind, "", list(variables), list(variables.values()))
         self._fill_attributes(node, scope, view, was)
         frame = scope.frame
         if frame is None or not (self._depth is _Depth.ALL and with_loops and frames.has_known_layout()):
             return
+
         flow = flow_of(frame.f_code)
         assigned, unread = flow.variables(frame.f_lasti)
-        for name, each in found.items():  # the first round's batch would need memory beside the captured one
+        for name, value in variables.items():  # the first round's batch would need memory beside the captured one
             is_stale = name in assigned and name in unread and name not in node.names
-            if is_stale and issubclass(type(each), torch.Tensor) and each.is_cuda:
+            if is_stale and issubclass(type(value), torch.Tensor) and value.is_cuda:
                 scope.assign(name, None)
         frames.release_overwritten(frame)
+
         slots = flow.iterators(frames.offset(frame))
-        running = flow.instructions[flow.index(frame.f_lasti)].opname
-        is_asked = node.kind is Kind.SCOPE and running in ("FOR_ITER", "SEND") and not frames.is_shown(frame)
         if len(slots) != len(node.items):
             return
-        for slot, part in zip(slots[:-1] if is_asked else slots, node.items, strict=False):  # that one is in use
+        opname = flow.instructions[flow.index(frame.f_lasti)].opname
+        if node.kind is Kind.SCOPE and opname in ("FOR_ITER", "SEND") and not frames.is_shown(frame):
+            slots = slots[:-1]  # the running instruction is using the innermost iterator
+        for slot, part in zip(slots, node.items, strict=False):
             live = frames.on_stack(frame, slot)
-            if hasattr(type(live), "__next__") and hasattr(type(made := self._whole(part, live)), "__next__"):
-                frames.put_on_stack(frame, slot, made)
-            self._is_outermost &= node.kind is not Kind.SCOPE
+            if hasattr(type(live), "__next__"):
+                iterator = self._whole(part, live)
+                if hasattr(type(iterator), "__next__"):
+                    frames.put_on_stack(frame, slot, iterator)
+            if node.kind is Kind.SCOPE:
+                self._is_outermost = False
 
     def _iterator(self, node: GraphNode, like: object) -> object:
         view = _view(like, node)
-        arguments = self._items(node, view, _Nodes())[1]
-        state = self._place(node.values[0], view.values[0] if view is not None else MISSING)
+        _, arguments = self._items(node, view, _Nodes())
+        live_state = view.values[0] if view is not None else MISSING
+        state = self._place(node.values[0], live_state)
+
         if self._is_outermost and view is not None and type(arguments[0]) is type(view.items[0]) is range:
-            rest = arguments[0]
+            remaining = arguments[0]
             stop = view.items[0].stop
-            if not range(rest.start - rest.step, stop, rest.step):
-                raise TooShort(f"its loop was at {rest.start - rest.step}, but its range now stops at {stop}")
-            arguments[0] = range(rest.start, stop, rest.step)
+            current = remaining.start - remaining.step
+            if not range(current, stop, remaining.step):
+                raise TooShort(f"its loop was at {current}, but its range now stops at {stop}")
+            arguments[0] = range(remaining.start, stop, remaining.step)
+
         if len(arguments) != len(node.items) or state is MISSING:
             return MISSING
-        if node.label.endswith(_EAGER) and any(hasattr(type(each), "__next__") for each in arguments):
+        if node.label.endswith(_EAGER) and any(hasattr(type(argument), "__next__") for argument in arguments):
             return MISSING
         self._drain()  # an iterator of a list takes no place beyond its end
-        made = views.ITERATORS[node.label](*arguments)
+        iterator = views.ITERATORS[node.label](*arguments)
         if state is not None:
-            itertools_state.set_state(made, state)
-        return made
+            itertools_state.set_state(iterator, state)
+        return iterator
 
     def _generator(self, index: int, live: Any, was: _Nodes) -> object:
         node = self._graph[index]
         if node.data == views.ENDED:
-            live = live if type(live) is types.GeneratorType else (_ for _ in ())
+            if type(live) is not types.GeneratorType:
+                live = (_ for _ in ())
             live.close()
             return live
-        is_alike = _view(live, node, looks=False) is not None
-        is_usable = is_alike and (node.data or not views.yield_of(live))
-        for generator in (live, None) if is_usable else (None,):
-            made = generator or _new_generator(node.label, self._libraries)
-            self._placed[index] = made
-            if made is not MISSING and self._run_to_yield(node, made, was):
-                return made
+
+        is_same_function = _view(live, node, looks=False) is not None
+        if is_same_function and (node.data or not views.yield_of(live)):
+            self._placed[index] = live
+            if self._run_to_yield(node, live, was):
+                return live
+
+        generator = _new_generator(node.label, self._libraries)
+        self._placed[index] = generator
+        if generator is not MISSING and self._run_to_yield(node, generator, was):
+            return generator
         del self._placed[index]
         return MISSING
 
     def _run_to_yield(self, node: GraphNode, generator: Any, was: _Nodes) -> bool:
         for _ in range(MAX_YIELDS):
-            at = views.yield_of(generator)
+            current_yield = views.yield_of(generator)
             frame = generator.gi_frame
-            if at == views.ENDED:
+            if current_yield == views.ENDED:
                 return False
-            self._fill_scope(node, Scope(frame), was, with_loops=at == node.data)
-            if at == node.data:
+            self._fill_scope(node, Scope(frame), was, with_loops=current_yield == node.data)
+            if current_yield == node.data:
                 return True
+
             self._drain()
             flow = flow_of(frame.f_code)
             if node.data > len(flow.yields):
                 return False
-            shared = flow.shared_loops(frame.f_lasti, flow.yields[node.data - 1] - 2)
-            for slot in flow.iterators(frame.f_lasti)[shared:] if at else ():
-                frames.put_on_stack(frame, slot, iter(()))
+            if current_yield:  # end the running loops that do not contain the target
+                target_offset = flow.yields[node.data - 1] - 2
+                shared = flow.shared_loops(frame.f_lasti, target_offset)
+                for slot in flow.iterators(frame.f_lasti)[shared:]:
+                    frames.put_on_stack(frame, slot, iter(()))
             self._has_moved = True
             next(generator, None)
         return False
@@ -749,15 +838,16 @@ def _new_generator(label: str, libraries: Collection[str]) -> object:
         function = names.find(label)
     else:
         function = names.find_callable(label, libraries)
-    if type(function) is types.FunctionType:
-        function = inspect.unwrap(function)
-    else:
-        function = None
-    if function is None or not inspect.isgeneratorfunction(function):
+    if type(function) is not types.FunctionType:
         return MISSING
+    function = inspect.unwrap(function)
+    if not inspect.isgeneratorfunction(function):
+        return MISSING
+
     code = function.__code__
-    named = code.co_varnames[code.co_argcount : code.co_argcount + code.co_kwonlyargcount]
-    return function(*[None] * code.co_argcount, **dict.fromkeys(named))
+    args = [None] * code.co_argcount
+    kwargs = dict.fromkeys(code.co_varnames[code.co_argcount : code.co_argcount + code.co_kwonlyargcount])
+    return function(*args, **kwargs)
 
 
 def _view(live: object, node: GraphNode, *, looks: bool = True) -> GraphNode | None:

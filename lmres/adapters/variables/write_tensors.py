@@ -4,7 +4,7 @@ import array
 import contextlib
 import os
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +16,7 @@ from lmres.adapters.variables import names
 from lmres.adapters.variables.baseline import version_of
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.nodes import GraphNode, Kind
-from lmres.adapters.variables.tensors import Described, ValueSource
+from lmres.adapters.variables.tensors import HAS_GRAD_FN, Described, ValueSource
 
 
 class TensorWriter:
@@ -39,66 +39,74 @@ class TensorWriter:
 
     def kept(self, node: GraphNode, live: object, *, may_build: bool) -> torch.Tensor:
         """Return the tensor of a model. The restore of the model fills it. ``may_build``: the loop has made it."""
-        described = Described(*node.data)
+        info = Described(*node.data)
         is_plain = type(live) in (torch.Tensor, torch.nn.Parameter) and not hasattr(live, "ds_tensor")
-        is_other = not isinstance(live, torch.Tensor) or (is_plain and list(live.shape) != described.shape)
-        if may_build and is_other and not described.is_sharded:
-            zeros = torch.zeros(described.shape, dtype=DTYPES[described.dtype], device=_device(described, live))
-            live = _as_described(zeros, described)
+        needs_new_tensor = not isinstance(live, torch.Tensor) or (is_plain and list(live.shape) != info.shape)
+        if may_build and needs_new_tensor and not info.is_sharded:
+            zeros = torch.zeros(info.shape, dtype=DTYPES[info.dtype], device=_device(info, live))
+            live = _as_described(zeros, info)
         if not isinstance(live, torch.Tensor):
             return MISSING
-        if described.is_sharded:
+        if info.is_sharded:
             self._parameters.append(live)
         return live
 
     def constant(self, first: GraphNode) -> object:
         """Return a constant that the set-up has not made, from its node in the baseline."""
-        described = Described(*first.data)
-        if described.raw is None:
+        info = Described(*first.data)
+        if info.raw is None:
             return MISSING
         if first.kind is Kind.ARRAY:
-            return sys.modules["numpy"].frombuffer(described.raw, dtype=described.dtype).reshape(described.shape).copy()
-        if described.raw:
-            raw = torch.frombuffer(bytearray(described.raw), dtype=torch.uint8)
+            return sys.modules["numpy"].frombuffer(info.raw, dtype=info.dtype).reshape(info.shape).copy()
+        if info.raw:
+            raw = torch.frombuffer(bytearray(info.raw), dtype=torch.uint8)
         else:
             raw = torch.empty(0)
-        made = raw.view(DTYPES[described.dtype]).reshape(described.shape)
-        return _as_described(made.to(_device(described, None)), described)
+        tensor = raw.view(DTYPES[info.dtype]).reshape(info.shape)
+        return _as_described(tensor.to(_device(info, None)), info)
 
     def view(self, node: GraphNode, base: object) -> torch.Tensor:
         if not isinstance(base, torch.Tensor):
             return MISSING
-        described = Described(*node.data)
-        made = (base.detach() if base.requires_grad else base).as_strided(described.shape, *described.where)
-        return made.detach() if made.shape == base.shape else made  # ``detach_`` refuses a view
+        info = Described(*node.data)
+        strides, offset = info.where
+        source = base.detach() if base.requires_grad else base
+        view = source.as_strided(info.shape, strides, offset)
+        if view.shape == base.shape:
+            return view.detach()  # ``detach_`` refuses a view
+        return view
 
     def stored(
         self, index: int, node: GraphNode, live: Any, *, in_place: bool, keeps_shape: bool, rebinds: bool
     ) -> torch.Tensor:
         """Return a tensor with the stored values: ``live`` if it may be changed ``in_place``. ``keeps_shape``: its
         shape follows from a new setting. ``rebinds``: the program is about to use this very object."""
-        described = Described(*node.data)
+        info = Described(*node.data)
+        name, bundle_row = info.where
         if isinstance(live, torch.Tensor) and is_freed(live):
             live = None
-        is_place = isinstance(live, torch.Tensor) and list(live.shape) == described.shape
-        if in_place and is_place and described.where[1] is None and described.is_sharded != (spec_of(live) is not None):
-            self.shards[described.where[0]] = live  # another number of ranks may have another layout
+        has_same_shape = isinstance(live, torch.Tensor) and list(live.shape) == info.shape
+        if in_place and has_same_shape and bundle_row is None and info.is_sharded != (spec_of(live) is not None):
+            self.shards[name] = live  # another number of ranks may have another layout
             return live
-        if described.is_sharded:
-            return self._sharded(described, live)
-        known, version = self._written.get(index, (None, 0))
-        if known is not None and version == version_of(known) and (known is live or not in_place):
-            return known
-        source = self._source(described)
-        is_alike = isinstance(live, torch.Tensor) and live.dtype == source.dtype and spec_of(live) is None
-        with torch.inference_mode(is_alike and live.is_inference()), torch.no_grad():
-            if is_alike and in_place and (list(live.shape) == described.shape or keeps_shape):
-                both = tuple(map(slice, map(min, core(live).shape, source.shape)))
-                copy_all([core(live)[both]], [source[both]])
-            elif is_alike and (in_place or rebinds):
-                live.data = self._new(described, source, live)
+        if info.is_sharded:
+            return self._sharded(info, live)
+
+        previous, version = self._written.get(index, (None, 0))
+        if previous is not None and version == version_of(previous) and (previous is live or not in_place):
+            return previous
+
+        source = self._source(info)
+        is_compatible = isinstance(live, torch.Tensor) and live.dtype == source.dtype and spec_of(live) is None
+        with torch.inference_mode(is_compatible and live.is_inference()), torch.no_grad():
+            if is_compatible and in_place and (list(live.shape) == info.shape or keeps_shape):
+                overlap = _overlap(core(live).shape, source.shape)
+                copy_all([core(live)[overlap]], [source[overlap]])
+            elif is_compatible and (in_place or rebinds):
+                live.data = self._new(info, source, live)
             else:
-                live = self._with_graph(_as_described(self._new(described, source, live), described), described)
+                created = _as_described(self._new(info, source, live), info)
+                live = self._with_graph(created, info)
         self._written[index] = live, version_of(live)
         return live
 
@@ -109,17 +117,19 @@ class TensorWriter:
         return self._stored[name][row]
 
     def _new(self, described: Described, source: torch.Tensor, live: object) -> torch.Tensor:
-        made = torch.empty(source.shape, dtype=source.dtype, device=_device(described, live))
-        if (strides := self._strides.get(described.where[0])) is not None:  # kernels are chosen by the layout
+        tensor = torch.empty(source.shape, dtype=source.dtype, device=_device(described, live))
+        name, _ = described.where
+        strides = self._strides.get(name)
+        if strides is not None:  # kernels are chosen by the layout
             order = sorted(range(source.dim()), key=lambda dim: -strides[dim])
-            made = torch.empty_permuted(source.shape, order, dtype=source.dtype, device=made.device)
-        copy_all([made], [source])
-        if list(made.shape) == described.shape:
-            return made
-        return made.expand(described.shape)
+            tensor = torch.empty_permuted(source.shape, order, dtype=source.dtype, device=tensor.device)
+        copy_all([tensor], [source])
+        if list(tensor.shape) == described.shape:
+            return tensor
+        return tensor.expand(described.shape)
 
     def _with_graph(self, made: torch.Tensor, described: Described) -> torch.Tensor:
-        if described.grad < 2:
+        if described.grad < HAS_GRAD_FN:
             return made
         on_backward = self._on_backward
         made.register_hook(lambda _: on_backward())
@@ -127,32 +137,42 @@ class TensorWriter:
             return made.clone()  # the program may add to it in place, which a leaf does not allow
 
     def _sharded(self, described: Described, live: object) -> torch.Tensor:
-        name = described.where[0]
-        alike = (self.shards.get(described.where[0]), live, *self._parameters)
-        like = next((each for each in alike if spec_of(each) is not None and list(each.shape) == described.shape), None)
-        if like is None:
-            return MISSING
-        is_place = like is live or like is alike[0]
-        self.shards[name] = like if is_place else torch.empty_like(like, dtype=DTYPES[described.dtype]).detach()
-        return self.shards[name]
+        name, _ = described.where
+        previous = self.shards.get(name)
+        for template in (previous, live, *self._parameters):
+            if spec_of(template) is None or list(template.shape) != described.shape:
+                continue
+            if template is live or template is previous:
+                self.shards[name] = template
+            else:
+                self.shards[name] = torch.empty_like(template, dtype=DTYPES[described.dtype]).detach()
+            return self.shards[name]
+        return MISSING
 
     def array(self, node: GraphNode, live: Any, *, in_place: bool, keeps_shape: bool) -> object:
-        described = Described(*node.data)
-        if described.holds != ValueSource.STORED:
+        info = Described(*node.data)
+        if info.holds != ValueSource.STORED:
             return live
-        raw = as_bytes(self._source(described))
+        raw = as_bytes(self._source(info))
         if not node.label.startswith("numpy"):
-            made = bytearray(raw) if node.label.endswith("bytearray") else array.array(described.dtype, raw)
-            if in_place:
-                live[:] = made
-            return live if in_place else made
-        values = sys.modules["numpy"].frombuffer(raw, dtype=described.dtype).reshape(described.shape)
-        is_alike = in_place and live.dtype == values.dtype and live.flags.writeable
-        if is_alike and (live.shape == values.shape or keeps_shape):
-            both = tuple(map(slice, map(min, live.shape, values.shape)))
-            live[both] = values[both]
+            restored = bytearray(raw) if node.label.endswith("bytearray") else array.array(info.dtype, raw)
+            if not in_place:
+                return restored
+            live[:] = restored
+            return live
+
+        values = sys.modules["numpy"].frombuffer(raw, dtype=info.dtype).reshape(info.shape)
+        is_compatible = in_place and live.dtype == values.dtype and live.flags.writeable
+        if is_compatible and (live.shape == values.shape or keeps_shape):
+            overlap = _overlap(live.shape, values.shape)
+            live[overlap] = values[overlap]
             return live
         return values.copy()
+
+
+def _overlap(shape: Sequence[int], other_shape: Sequence[int]) -> tuple[slice, ...]:
+    """Return the index of the region that arrays of both shapes have."""
+    return tuple(slice(min(sizes)) for sizes in zip(shape, other_shape, strict=False))
 
 
 def _device(described: Described, live: Any) -> torch.device:
@@ -165,13 +185,15 @@ def _device(described: Described, live: Any) -> torch.device:
 
 def _as_described(made: torch.Tensor, described: Described) -> torch.Tensor:
     if described.subclass:
-        kind = names.find_class(described.subclass)
-        if not (isinstance(kind, type) and issubclass(kind, torch.Tensor)):
-            raise LookupError(f"the tensor class {described.subclass} is not defined")
-        made = made.as_subclass(kind)
+        cls = names.find_class(described.subclass)
+        if not (isinstance(cls, type) and issubclass(cls, torch.Tensor)):
+            raise LookupError(f"the snapshot's tensor class {described.subclass} is not defined in this process")
+        made = made.as_subclass(cls)
     if described.is_parameter:
         return torch.nn.Parameter(made, requires_grad=bool(described.grad))
-    return made.requires_grad_() if described.grad else made
+    if described.grad:
+        return made.requires_grad_()
+    return made
 
 
 restarted_files: set[tuple[int, int]] = set()
@@ -180,23 +202,25 @@ restarted_files: set[tuple[int, int]] = set()
 
 def file_at(node: GraphNode, path: str, live: Any) -> object:
     """Return the open file of a node, at its position. A log that is not appended to loses the lines of lost steps."""
-    _, mode, encoding, at, *size = node.data
+    saved_path, mode, encoding, position, *size = node.data
     is_open = not getattr(live, "closed", True) and (not path or getattr(live, "name", None) == path)
     if "r" in mode and "+" not in mode:
         with contextlib.suppress(OSError):  # the comparison names it
-            live = live if is_open else open(path, "rb" if "b" in mode else "r", encoding=encoding)  # noqa: SIM115
-            live.seek(at)
+            if not is_open:
+                live = open(path, "rb" if "b" in mode else "r", encoding=encoding)  # noqa: SIM115
+            live.seek(position)
         return live
     if not is_open:
         if (live is None or live is MISSING) and Path(path).is_file():
             return open(path, "ab" if "b" in mode else "a", encoding=encoding)
         return live
+
     live.flush()
-    is_placed = "a" not in mode and "a" not in live.mode and (at > 0 or size == [0] or "+" in mode)
+    has_position = "a" not in mode and "a" not in live.mode and (position > 0 or size == [0] or "+" in mode)
     status = os.fstat(live.fileno())
-    is_same_file = path == node.data[0] and (status.st_dev, status.st_ino) not in restarted_files
-    if is_placed and is_same_file and at <= status.st_size:
-        live.seek(at)
+    is_same_file = path == saved_path and (status.st_dev, status.st_ino) not in restarted_files
+    if has_position and is_same_file and position <= status.st_size:
+        live.seek(position)
         if "r" not in mode and "+" not in mode:
             live.truncate()
     return live

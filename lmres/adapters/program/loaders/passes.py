@@ -383,7 +383,7 @@ class Passes:
 
     def _next_index(self, original: Callable[..., object]) -> Callable[..., object]:
         def call(iterator: LoaderIterator) -> object:
-            loader_pass = vars(iterator).get(_PASS)
+            loader_pass: Pass | None = vars(iterator).get(_PASS)
             if loader_pass is None:
                 return original(iterator)
             if not loader_pass.first or loader_pass.move.before_first is not None:
@@ -401,7 +401,7 @@ class Passes:
         engine = self._engine
 
         def call(iterator: LoaderIterator) -> object:
-            loader_pass = vars(iterator).get(_PASS)
+            loader_pass: Pass | None = vars(iterator).get(_PASS)
             if loader_pass is None:
                 return original(iterator)
             loader_pass.is_in_thread = not training_thread.is_current()
@@ -414,10 +414,10 @@ class Passes:
                         loader_pass.move.load = None
                         batch = streams.first_fetch(iterator._dataset, load, functools.partial(original, iterator))
             except StopIteration:
-                loader_pass = vars(iterator)[_PASS]
-                if loader_pass.origin is None:
-                    loader_pass.origin = streams.origin_of(iterator._dataset)
-                loader_pass.is_over = True
+                finished_pass: Pass = vars(iterator)[_PASS]
+                if finished_pass.origin is None:
+                    finished_pass.origin = streams.origin_of(iterator._dataset)
+                finished_pass.is_over = True
                 raise
             except Exception:  # the program may go on with the next batch
                 vars(iterator)[_PASS].delivered += 1
@@ -425,16 +425,16 @@ class Passes:
                     self._on_error()
                 raise
 
-            loader_pass = vars(iterator)[_PASS]  # a load may have begun it anew
-            loader_pass.delivered += 1
+            current_pass: Pass = vars(iterator)[_PASS]  # a load may have begun it anew
+            current_pass.delivered += 1
             if type(batch) is WorkerAnswer:
-                batch = loader_pass.take(batch)
-            if loader_pass.delivered == 1 and is_stream(iterator):
+                batch = current_pass.take(batch)
+            if current_pass.delivered == 1 and is_stream(iterator):
                 batch_hash = hash_of_batch(((batch,), {}))
                 if type(batch_hash) is int:
-                    loader_pass.first_batch = batch_hash % 2**32 or loader_pass.first_batch
+                    current_pass.first_batch = batch_hash % 2**32 or current_pass.first_batch
             if engine.phase != "live" and engine.resume_step:
-                loader_pass.batches.append(batch)
+                current_pass.batches.append(batch)
             return batch
 
         return call

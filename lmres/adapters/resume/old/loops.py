@@ -32,12 +32,11 @@ from lmres.adapters.program.loaders.passes import PassPlace, is_stream, pass_of
 from lmres.adapters.program.loaders.streams import is_stateful
 from lmres.adapters.program.source import RANGE_ITERATOR, SourceLoop, function_of, stored_names
 from lmres.adapters.resume.old.notes import IteratorNote, notes_of
-from lmres.adapters.resume.old.paths import LIBRARY, read_path, running_in, variable
+from lmres.adapters.resume.old.paths import function_name, in_library, read_path, running_in, variable
 from lmres.adapters.snapshots.captured import Captured
 from lmres.adapters.spi.framework import Counters
 from lmres.adapters.variables import frames
 from lmres.adapters.variables.bytecode import flow_of
-from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.nodes import same
 from lmres.adapters.variables.scopes import Scope, is_own_module, is_program, module_of, scope_of
 
@@ -51,12 +50,18 @@ SEQUENCES: tuple[type, ...] = (RANGE_ITERATOR, type(iter([])), type(iter(())))
 
 def _place(captured: Captured, iterators: Iterable[object]) -> tuple[float, float]:
     """Return how many batches of a loader's pass come before the step, and how many it has. NaN: it is not known."""
-    for mine in filter(None, map(pass_of, iterators)):
-        alike = [each for each in notes_of(captured) if each.length == mine.length]
-        before = min(alike, key=lambda each: each.loader).delivered - mine.delivered if alike else math.nan
-        is_one_pass = mine.length and mine.loader().persistent_workers
-        return before % (mine.length + 1) if is_one_pass else before, mine.length or math.nan
-    return math.nan, math.nan
+    loader_pass = next(filter(None, map(pass_of, iterators)), None)
+    if loader_pass is None:
+        return math.nan, math.nan
+
+    position = math.nan
+    candidates = [note for note in notes_of(captured) if note.length == loader_pass.length]
+    if candidates:
+        first_used = min(candidates, key=lambda note: note.loader)
+        position = first_used.delivered - loader_pass.delivered
+    if loader_pass.length and loader_pass.loader().persistent_workers:  # its passes were counted as one
+        position %= loader_pass.length + 1
+    return position, loader_pass.length or math.nan
 
 
 class ForLoop:
@@ -78,47 +83,65 @@ class ForLoop:
     def take_until(self, is_there: Callable[[dict[str, Any]], bool], limit: int) -> dict[str, Any] | None:
         """Take items until the target's variables are right, and return these. None: they never are."""
         iterator = self.parts[0]
-        found = self.scope.variables()
-        items = copy.copy(iterator) if type(iterator) in SEQUENCES else iterator
-        if not self.loop.take_until(map(next, itertools.repeat(items, limit)), found, lambda: is_there(found)):
+        variables = self.scope.variables()
+        if type(iterator) in SEQUENCES:
+            iterator = copy.copy(iterator)
+        items = map(next, itertools.repeat(iterator, limit))
+        if not self.loop.take_until(items, variables, lambda: is_there(variables)):
             return None
-        frames.put_on_stack(self._frame, self._slot, items)
-        return {name: found[name] for name in self.names if name in found}
+        frames.put_on_stack(self._frame, self._slot, iterator)
+        return {name: variables[name] for name in self.names if name in variables}
 
     def end(self) -> None:
         """Make the present round the last one."""
-        if (items := evaluated(ast.unparse(self.node.iter), self.scope, {})) and isinstance(self.node.target, ast.Name):
+        items = evaluated(ast.unparse(self.node.iter), self.scope, {})
+        if items and isinstance(self.node.target, ast.Name):
             self.scope.assign(self.node.target.id, items[-1])
         frames.put_on_stack(self._frame, self._slot, iter(()))
 
     def renew(self, changed: Mapping[str, object]) -> None:
         """Make the range again if it depends on variables that had changed, as the epochs on the stage."""
-        mine = set(stored_names(self.node))
-        used = {each.id for each in ast.walk(self.node.iter) if isinstance(each, ast.Name)} - mine
-        given = {name: changed[path] for name in used if (path := f"{self.path}.{name}") in changed}
-        now, then = (evaluated(ast.unparse(self.node.iter), self.scope, each) for each in ({}, given))
-        if type(now) is type(then) is range and now and now.stop != then.stop:
-            self.parts = [iter(range(now.start, then.stop, then.step)[1:])]
+        assigned = set(stored_names(self.node))
+        used = {node.id for node in ast.walk(self.node.iter) if isinstance(node, ast.Name)} - assigned
+        saved_values = self.select_values(used, changed)
+        expression = ast.unparse(self.node.iter)
+        live_range = evaluated(expression, self.scope, {})
+        saved_range = evaluated(expression, self.scope, saved_values)
+        if type(live_range) is type(saved_range) is range and live_range and live_range.stop != saved_range.stop:
+            self.parts = [iter(range(live_range.start, saved_range.stop, saved_range.step)[1:])]
+
+    def select_values(self, names: Iterable[str], values: Mapping[str, Any]) -> dict[str, Any]:
+        """Look up variables of this loop's scope in ``values``, which is keyed by path. Return them by name."""
+        paths = {name: f"{self.path}.{name}" for name in names}
+        return {name: values[path] for name, path in paths.items() if path in values}
 
     def count_on(self, goals: Mapping[str, Any], batches: int) -> bool:
         """Move the iterators beside a data loader that has moved by so many batches. Return whether all only count."""
-        now = self.scope.variables()
-        counts = {now[name]: then for name, then in goals.items() if type(then) is type(now.get(name)) is int}
+        variables = self.scope.variables()
+        saved_by_current = {
+            variables[name]: saved for name, saved in goals.items() if type(saved) is type(variables.get(name)) is int
+        }
         are_counters = True
-        for each in self.parts:
-            if type(each) is enumerate:  # another iterator may hold it
-                following = int(each.__reduce__()[1][1])
-                frames.set_count(each, counts.get(following - 1, following - 1 + batches) + 1)
-            elif type(each) in (*SEQUENCES, itertools.count):
-                is_range = type(each) is RANGE_ITERATOR
-                if is_range:
-                    shown = str(next(copy.copy(each), ""))
+        for iterator in self.parts:
+            if type(iterator) is enumerate:  # another iterator may hold it
+                arguments: Any = iterator.__reduce__()[1]
+                _, next_count = arguments
+                current = next_count - 1
+                frames.set_count(iterator, saved_by_current.get(current, current + batches) + 1)
+            elif type(iterator) in (*SEQUENCES, itertools.count):
+                if type(iterator) is RANGE_ITERATOR:
+                    next_text = str(next(copy.copy(iterator), ""))
                 else:
-                    shown = repr(each)[len("count(") : -1]
-                last = int(shown) - 1 if shown.isdigit() else MISSING
-                deque(itertools.islice(each, max(0, counts[last] - last if last in counts else batches)), maxlen=0)
-                are_counters &= type(each) in (RANGE_ITERATOR, itertools.count)
-            elif type(each) is itertools.islice:
+                    next_text = repr(iterator)[len("count(") : -1]
+                distance = batches
+                if next_text.isdigit():
+                    current = int(next_text) - 1
+                    if current in saved_by_current:
+                        distance = saved_by_current[current] - current
+                deque(itertools.islice(iterator, max(0, distance)), maxlen=0)
+                if type(iterator) not in (RANGE_ITERATOR, itertools.count):
+                    are_counters = False
+            elif type(iterator) is itertools.islice:
                 are_counters = False
         return are_counters
 
@@ -138,11 +161,11 @@ def evaluated(text: str, scope: Scope, given: Mapping[str, object]) -> Any:
     assert scope.frame is not None
     with contextlib.suppress(Exception):
         node = ast.parse(text, mode="eval").body
-        if {ast.unparse(each.func) for each in ast.walk(node) if isinstance(each, ast.Call)} <= {"range", "len"}:
-            found = eval(text, {**scope.frame.f_globals, **scope.variables(), **given})
-            if type(found) in (int, range) or isinstance(node, (ast.List, ast.Tuple)):
-                return found
-            return None
+        callees = {ast.unparse(child.func) for child in ast.walk(node) if isinstance(child, ast.Call)}
+        if callees <= {"range", "len"}:
+            value = eval(text, {**scope.frame.f_globals, **scope.variables(), **given})
+            if type(value) in (int, range) or isinstance(node, (ast.List, ast.Tuple)):
+                return value
     return None
 
 
@@ -153,13 +176,16 @@ def _counted(node: ast.AST, scope: Scope) -> tuple[str, Any]:
         case ast.For(target=ast.Name(id=name)):
             return name, evaluated(ast.unparse(node.iter), scope, {})
         case ast.While(test=ast.Compare(left=ast.Name(id=name), ops=[ast.Lt() | ast.LtE() as op], comparators=[end])):
-            now = scope.variables().get(name)
+            current = scope.variables().get(name)
             bound = evaluated(ast.unparse(end), scope, {})
-            counts = [each for each in node.body if ast.unparse(each) == f"{name} += 1"]
-            if type(now) is type(bound) is int and len(counts) == 1:
-                stop = bound + 1 if isinstance(op, ast.LtE) else bound
-                has_counted = counts[0].lineno < scope.frame.f_lineno  # then the body sees each number one higher
-                return name, range(now, stop + 1 if has_counted else stop)
+            increments = [statement for statement in node.body if ast.unparse(statement) == f"{name} += 1"]
+            if type(current) is type(bound) is int and len(increments) == 1:
+                stop = bound
+                if isinstance(op, ast.LtE):
+                    stop += 1
+                if increments[0].lineno < scope.frame.f_lineno:  # then the body sees each number one higher
+                    stop += 1
+                return name, range(current, stop)
     return "", None
 
 
@@ -168,21 +194,24 @@ def count_rounds(
 ) -> list[tuple[float, float]]:
     """Return for each running loop how many rounds the snapshot had made if it is of that loop, and how many there are.
     NaN: it is not known. ``first``: what the counters began with, unless the program has loaded its own checkpoint."""
-    found = []
+    progress = []
     for path, scope in scopes.items():
-        parts = {loop.node: loop.parts for loop in for_loops(path, scope)}
-        for loop in function_of(scope.frame).running(scope.frame) if scope.frame else ():
+        if scope.frame is None:
+            continue
+        iterators = {loop.node: loop.parts for loop in for_loops(path, scope)}
+        for loop in function_of(scope.frame).running(scope.frame):
             name, items = _counted(loop.statement.node, scope)
-            at, count = _place(captured, parts.get(loop.statement.node, ()))
-            if items and same(first.get(key := f"{path}.{name}", items[0]), items[0]):
-                is_among = type(values.get(key)) is type(items[0]) and type(items[0]) in (int, float, str)
-                if is_among and values[key] in items:
-                    at = items.index(values[key])
+            position, count = _place(captured, iterators.get(loop.statement.node, ()))
+            key = f"{path}.{name}"
+            if items and same(first.get(key, items[0]), items[0]):
+                is_comparable = type(values.get(key)) is type(items[0]) and type(items[0]) in (int, float, str)
+                if is_comparable and values[key] in items:
+                    position = items.index(values[key])
                 else:
-                    at = math.nan
+                    position = math.nan
                 count = len(items)
-            found.append((at, count))
-    return found
+            progress.append((position, count))
+    return progress
 
 
 def library_counters(scopes: Mapping[str, Scope], captured: Captured, passes: Iterable[object]) -> Counters | None:
@@ -190,73 +219,114 @@ def library_counters(scopes: Mapping[str, Scope], captured: Captured, passes: It
     data loader's place must confirm them. None: the outermost loop would begin again."""
     running = running_in(scopes)
     loops = [(path, loop) for path, _, frame in running for loop in function_of(frame).running(frame)]
-    numbers: dict[str, Any] = {}
-    for path, scope, _ in running:
-        holders = {f".{name}": each for name, each in scope.variables().items()}
-        holders[".self.state"] = read_path(scopes, f"{path}.self.state")
-        numbers |= {f"{path}{at}": each for at, each in holders.items()}
-        for at, holder in holders.items():
-            if not isinstance(holder, (type, ModuleType)) and type(own := getattr(holder, "__dict__", 0)) is dict:
-                numbers |= {f"{path}{at}.{name}": each for name, each in own.items()}
-    numbers = {path: each for path, each in numbers.items() if type(each) is int}
+    numbers = _integer_variables(scopes)
 
     def named(pattern: str) -> dict[str, int]:
-        return {path: each for path, each in numbers.items() if re.fullmatch(pattern, path.rpartition(".")[2])}
+        return {path: value for path, value in numbers.items() if re.fullmatch(pattern, path.rpartition(".")[2])}
 
-    batches = captured.step * max([1, *named(r"\w*accum\w*(steps|counts|factor|batches|iter)").values()])
-    before, length = _place(captured, passes)
-    if (told := max(named("epoch_length").values(), default=length)) != length and told > 0:
-        before = batches % told
-        length = told
-    epoch = 0 if before == batches or (len(loops) == 1 and math.isnan(before)) else (batches - before) / length
-    if not (epoch >= 0 and float(epoch).is_integer()):
-        return None
-    amounts = {"_?(iter|iteration)": batches, "(global|optimizer)_step|steps": captured.step}
-    amounts |= {"_?epoch": int(epoch), "iter_counter": int(before)} if loops[1:] else {"_?step": captured.step}
-    values = {
-        path: now + amount
-        for pattern, amount in amounts.items()
-        for path, now in named(pattern).items()
-        if now in (0, 1) and path[0] == LIBRARY and path.partition(".")[0] in dict(loops)
-        if re.fullmatch(r"[^.]*(\.self(\.state)?)?\.\w+", path)
-    }
-    (path, outermost), own = loops[0], type(read_path(scopes, f"{loops[0][0]}.self")).__module__
-    if outermost.target is None:
-        test = getattr(outermost.statement.node, "test", None)
-        text = ast.unparse(test) if isinstance(test, (ast.Compare, ast.BoolOp)) else ""
-        asks_method = re.search(r"self\.\w+\(", text)  # it may read any counter
-        tested = set(re.findall(r"\w+", text)) if text and not asks_method else None
-        moved = {each.rpartition(".")[2] for each in values if each.startswith(f"{path}.")}
-        is_moved = bool(moved if tested is None else moved & tested) or is_own_module(own)
+    accumulation_steps = max([1, *named(r"\w*accum\w*(steps|counts|factor|batches|iter)").values()])
+    batches = captured.step * accumulation_steps
+    position, length = _place(captured, passes)
+    declared_length = max(named("epoch_length").values(), default=length)
+    if declared_length != length and declared_length > 0:
+        position = batches % declared_length
+        length = declared_length
+
+    if position == batches or (len(loops) == 1 and math.isnan(position)):
+        epoch = 0.0
     else:
-        loop = for_loops(path, scopes[path])[0]
-        is_moved = any(f"{path}.{name}" in values for name in loop.names) or any(map(pass_of, loop.parts))
-    _advance_schedules(read_path(scopes, f"{path}.self"), batches, int(epoch))
-    lost = f"the state lacks what {path.partition(':')[2]} and its handlers have counted, but for steps and epochs"
-    values = {each: value for each, value in values.items() if ".self." not in each or not is_own_module(own)}
-    return Counters(is_of_loop=True, variables=values, epoch=int(epoch), lost=lost) if is_moved else None
+        epoch = (batches - position) / length
+    if not (epoch >= 0 and epoch.is_integer()):
+        return None
+
+    increments = {"_?(iter|iteration)": batches, "(global|optimizer)_step|steps": captured.step}
+    if len(loops) > 1:
+        increments["_?epoch"] = int(epoch)
+        increments["iter_counter"] = int(position)
+    else:
+        increments["_?step"] = captured.step
+
+    loop_scopes = {path for path, _ in loops}
+    values = {}
+    for pattern, increment in increments.items():
+        for path, initial in named(pattern).items():
+            is_in_library_loop = in_library(path) and path.partition(".")[0] in loop_scopes
+            if initial in (0, 1) and is_in_library_loop and re.fullmatch(r"[^.]*(\.self(\.state)?)?\.\w+", path):
+                values[path] = initial + increment
+
+    scope_path, outermost = loops[0]
+    trainer = read_path(scopes, f"{scope_path}.self")
+    is_user_trainer = is_own_module(type(trainer).__module__)
+    if outermost.target is None:
+        counter_names = {path.rpartition(".")[2] for path in values if path.startswith(f"{scope_path}.")}
+        is_moved = _condition_may_read(outermost, counter_names) or is_user_trainer
+    else:
+        loop = for_loops(scope_path, scopes[scope_path])[0]
+        is_moved = any(f"{scope_path}.{name}" in values for name in loop.names) or any(map(pass_of, loop.parts))
+    _advance_schedules(trainer, batches, int(epoch))
+    if not is_moved:
+        return None
+
+    if is_user_trainer:
+        values = {path: value for path, value in values.items() if ".self." not in path}
+    function = scope_path.partition(":")[2]
+    lost = f"the state lacks the counters of {function} and its handlers; only steps and epochs were restored"
+    return Counters(is_of_loop=True, variables=values, epoch=int(epoch), lost=lost)
+
+
+def _integer_variables(scopes: Mapping[str, Scope]) -> dict[str, int]:
+    """Return the integers in the variables of the running functions, and in the attributes of these, by path."""
+    values: dict[str, Any] = {}
+    for scope_path, scope, _ in running_in(scopes):
+        holders = {f"{scope_path}.{name}": value for name, value in scope.variables().items()}
+        state_path = f"{scope_path}.self.state"
+        holders[state_path] = read_path(scopes, state_path)
+        values |= holders
+        for path, holder in holders.items():
+            if isinstance(holder, (type, ModuleType)):
+                continue
+            attributes = getattr(holder, "__dict__", None)
+            if type(attributes) is dict:
+                values |= {f"{path}.{name}": value for name, value in attributes.items()}
+    return {path: value for path, value in values.items() if type(value) is int}
+
+
+def _condition_may_read(loop: SourceLoop, names: set[str]) -> bool:
+    """Return whether the condition of a ``while`` loop may depend on a counter with one of these names."""
+    test = getattr(loop.statement.node, "test", None)
+    if isinstance(test, (ast.Compare, ast.BoolOp)):
+        text = ast.unparse(test)
+        if not re.search(r"self\.\w+\(", text):  # a method may read any counter
+            return not names.isdisjoint(re.findall(r"\w+", text))
+    return bool(names)
 
 
 def _advance_schedules(trainer: Any, batches: int, epochs: int) -> None:
     """Call the schedules that mmengine and Ignite have in place of torch's. The optimizer is restored afterwards."""
-    for each in pytree.tree_leaves(getattr(getattr(trainer, "runner", None), "param_schedulers", None) or []):
-        for _ in range(epochs if each.by_epoch else batches):
-            each.step()
+    runner = getattr(trainer, "runner", None)
+    for scheduler in pytree.tree_leaves(getattr(runner, "param_schedulers", None) or []):
+        count = epochs if scheduler.by_epoch else batches
+        for _ in range(count):
+            scheduler.step()
+
+    counts_by_unit = {"EPOCH": epochs, "ITERATION": batches}
     for event, handlers in getattr(trainer, "_event_handlers", {}).items():
-        for each in (handler for handler, *_ in handlers if hasattr(handler, "event_index")):
-            for _ in range({"EPOCH": epochs, "ITERATION": batches}.get(event.name.partition("_")[0], 0)):
-                each(trainer)
+        for handler, *_ in handlers:
+            if hasattr(handler, "event_index"):
+                unit = event.name.partition("_")[0]
+                for _ in range(counts_by_unit.get(unit, 0)):
+                    handler(trainer)
 
 
 def begin_at_rounds(values: Mapping[str, object]) -> None:
     """Let each outer loop begin with its captured round, so that its body makes the model of that round. ``values``:
     those that had changed, by path. Call ``stop_tracing`` at the first training forward."""
-    goals = {
-        (path.partition(".")[0].rpartition(":")[2], path.partition(".")[2]): then
-        for path, then in values.items()
-        if path == variable(path)
-    }
-    begun: set[SourceLoop] = set()
+    saved_values = {}
+    for path, value in values.items():
+        if path == variable(path):
+            variable_name = path.partition(".")[2]
+            saved_values[function_name(path), variable_name] = value
+    started: set[SourceLoop] = set()
 
     def on_line(frame: FrameType, event: str, _: object) -> Any:
         scope = scope_of(frame)
@@ -265,15 +335,21 @@ def begin_at_rounds(values: Mapping[str, object]) -> None:
             owner = module_of(frame).replace(".", "/")
         else:
             owner = frame.f_code.co_name
-        for head in (
-            each for each in function.loops if each.head == frame.f_lasti and each.target and each not in begun
-        ):
-            begun.add(head)
+
+        for source_loop in function.loops:
+            if source_loop.head != frame.f_lasti or not source_loop.target or source_loop in started:
+                continue
+            started.add(source_loop)
             loop = for_loops("", scope)[-1]
-            mine = {name: goals[owner, name] for name in loop.names if (owner, name) in goals}
+            loop_values = {name: saved_values[owner, name] for name in loop.names if (owner, name) in saved_values}
             targets = [name for other in function.loops for name in other.names]
-            if mine and all(targets.count(name) == 1 for name in mine) and not any(map(pass_of, loop.parts)):
-                for name, value in (loop.take_until(functools.partial(has_values, mine), MAX_ROUNDS) or {}).items():
+            if (
+                loop_values
+                and all(targets.count(name) == 1 for name in loop_values)
+                and not any(map(pass_of, loop.parts))
+            ):
+                reached = loop.take_until(functools.partial(has_values, loop_values), MAX_ROUNDS) or {}
+                for name, value in reached.items():
                     scope.assign(name, value)
         return on_line
 
@@ -283,7 +359,7 @@ def begin_at_rounds(values: Mapping[str, object]) -> None:
             return on_line
         return None
 
-    names = {owner for owner, _ in goals}
+    names = {owner for owner, _ in saved_values}
     for traced in (on_line, on_call):
         untraced(traced.__code__, all_below=True)
     _tracers[:] = sys.gettrace(), on_line
@@ -292,8 +368,9 @@ def begin_at_rounds(values: Mapping[str, object]) -> None:
 
 def stop_tracing() -> None:
     if _tracers:
-        sys.settrace(_tracers[0])
-        untrace(_tracers[1])
+        previous_tracer, line_tracer = _tracers
+        sys.settrace(previous_tracer)
+        untrace(line_tracer)
         _tracers.clear()
 
 
@@ -311,15 +388,24 @@ def has_values(goals: Mapping[str, object], found: Mapping[str, object]) -> bool
 def inside(iterator: object, depth: int = 6) -> Iterator[Any]:
     """Yield an iterator, and those that it takes its items from. A generator's own counters are left out."""
     yield iterator
-    if depth and pass_of(iterator) is None and type(iterator) not in SEQUENCES:
-        held = gc.get_referents(iterator)
-    else:
-        held = []
-    for kinds in ((FrameType, tuple), (dict,)):
-        held = [part for each in held for part in (gc.get_referents(each) if type(each) in kinds else [each])]
-    for each in held:
-        if hasattr(type(each), "__next__") and not (type(iterator) is GeneratorType and type(each) in SEQUENCES):
-            yield from inside(each, depth - 1)
+    if not depth or pass_of(iterator) is not None or type(iterator) in SEQUENCES:
+        return
+
+    referents = gc.get_referents(iterator)
+    for container_types in ((FrameType, tuple), (dict,)):
+        flattened = []
+        for referent in referents:
+            if type(referent) in container_types:
+                flattened.extend(gc.get_referents(referent))
+            else:
+                flattened.append(referent)
+        referents = flattened
+
+    for referent in referents:
+        if hasattr(type(referent), "__next__") and not (
+            type(iterator) is GeneratorType and type(referent) in SEQUENCES
+        ):
+            yield from inside(referent, depth - 1)
 
 
 def move_loader(
@@ -335,55 +421,78 @@ def move_loader(
     """Move an iterator, and give the batches that it has delivered the contents of those at its new place. Return by
     how many batches it has moved. ``epochs``: those that its sampler has probably had. ``counts``: other ones to try.
     ``before``: the batches of the pass before the present step, if the framework knows that."""
-    mine = pass_of(iterator)
-    assert mine is not None
-    loader = mine.loader()
-    held = list(mine.batches)
-    here = mine.delivered
-    length = mine.length or MISSING
+    loader_pass = pass_of(iterator)
+    assert loader_pass is not None
+    loader = loader_pass.loader()
+    stale_batches = list(loader_pass.batches)
+    delivered = loader_pass.delivered
     if loader.persistent_workers and note.length:  # its passes were counted as one
         note = note._replace(delivered=(note.delivered - 1) % (note.length + 1) + 1)
-    start = max(0, note.delivered - here if before is None else before)
-    holders = [each for each in gc.get_objects() if type(each) is GeneratorType and _holds(each, iterator)]
+    if before is None:
+        before = note.delivered - delivered
+    start = max(0, before)
+
+    holders = [value for value in gc.get_objects() if type(value) is GeneratorType and _holds(value, iterator)]
     if is_stream(iterator) or is_stateful(loader) or not note.states:  # a new pass may not begin at the beginning
-        batches = deque(itertools.chain(held, itertools.islice(iterator, start)), maxlen=len(held))
+        batches = deque(itertools.chain(stale_batches, itertools.islice(iterator, start)), maxlen=len(stale_batches))
     else:
-        owners = [Scope(each.gi_frame).variables().get("self") for each in holders]
-        if not _set_order(loader, owners, note._replace(indices=0) if is_others else note, epochs, counts):
-            mover.differences.append("the data order differs: a data loader gives other samples at the same place")
-        if note.length not in (0, length):
-            mover.note_length(note.length, mine.length)
-            start = min(int(start * mover.stretch), mine.length - 1)
+        owners = [Scope(holder.gi_frame).variables().get("self") for holder in holders]
+        if is_others:
+            note = note._replace(indices=0)
+        if not _set_order(loader, owners, note, epochs, counts):
+            mover.differences.append(
+                "the data order differs: a data loader returned different samples at the restored position"
+            )
+        if note.length not in (0, loader_pass.length):
+            mover.note_length(note.length, loader_pass.length)
+            start = min(int(start * mover.stretch), loader_pass.length - 1)
+
+        first_index_rng = b""
         if 0 < note.delivered < len(note.states) and not loader.num_workers:
-            first = note.states[1]
-        else:
-            first = b""
-        mover.move(iterator, loader, PassPlace(start, False, note.states[0], first, b"", 0, 0, 0, {}, False))
+            first_index_rng = note.states[1]
+        position = PassPlace(
+            delivered=start,
+            is_over=False,
+            made=note.states[0],
+            first=first_index_rng,
+            sampler=b"",
+            length=0,
+            batch_size=0,
+            indices=0,
+            notes={},
+            is_in_thread=False,
+        )
+        mover.move(iterator, loader, position)
+
         batches = deque()
-        for number in range(start + 1, start + here + 1):
+        for number in range(start + 1, start + delivered + 1):
             if 0 <= note.delivered - number < len(note.states) - 1 and not is_others:  # the data set may draw
                 rng.set_rng(rng.unpack(note.states[number - note.delivered - 1]))
             batches.extend(itertools.islice(iterator, 1))
-        for each in holders[:1] if len(batches) < here else ():  # it has fetched ahead, and must notice the end
-            next(each, None)
-    if start < here:
-        right = [copy.deepcopy(each) for each in list(batches)[-len(held) :]]
-    else:
-        right = list(batches)
-    for old, new in zip(held if iterator._auto_collation or is_stream(iterator) else (), right, strict=False):
-        overwrite(old, new)
+        if holders and len(batches) < delivered:  # it has fetched ahead, and must notice the end
+            next(holders[0], None)
+
+    replacements = list(batches)
+    if start < delivered:
+        replacements = [copy.deepcopy(batch) for batch in replacements[-len(stale_batches) :]]
+    if iterator._auto_collation or is_stream(iterator):
+        for stale_batch, replacement in zip(stale_batches, replacements, strict=False):
+            overwrite(stale_batch, replacement)
     return start
 
 
 def _holds(generator: Any, iterator: object) -> bool:
-    is_waiting = generator.gi_frame is not None and not generator.gi_running
-    return is_waiting and any(each is iterator for each in frames.variables(generator.gi_frame).values())
+    is_suspended = generator.gi_frame is not None and not generator.gi_running
+    return is_suspended and any(value is iterator for value in frames.variables(generator.gi_frame).values())
 
 
 def _samplers(outer: object, depth: int = 4) -> Iterator[Any]:
     yield outer
-    for name in ("batch_sampler", "sampler") if depth else ():
-        if (inner := getattr(outer, "__dict__", {}).get(name)) is not None:
+    if not depth:
+        return
+    for name in ("batch_sampler", "sampler"):
+        inner = getattr(outer, "__dict__", {}).get(name)
+        if inner is not None:
             yield from _samplers(inner, depth - 1)
 
 
@@ -391,32 +500,40 @@ def _set_order(
     loader: DataLoader, owners: Iterable[Any], note: IteratorNote, epochs: Sequence[int], counts: Sequence[int]
 ) -> bool:
     """Set the generators and the epoch of a loader's samplers. Return False if no epoch gives the noted indices."""
-    held = (value for each in _samplers(loader) for value in getattr(each, "__dict__", {}).values())
-    generators = {id(each): each for each in held if isinstance(each, torch.Generator)}.values()
-    counting = [each for each in (*owners, *_samplers(loader)) if hasattr(type(each), "set_epoch")]
-    present = next((each.epoch for each in counting if type(getattr(each, "epoch", None)) is int), 0)
+    attributes = (value for sampler in _samplers(loader) for value in getattr(sampler, "__dict__", {}).values())
+    generators = {id(value): value for value in attributes if isinstance(value, torch.Generator)}.values()
+    epoch_samplers = [sampler for sampler in (*owners, *_samplers(loader)) if hasattr(type(sampler), "set_epoch")]
+    current_epoch = next(
+        (sampler.epoch for sampler in epoch_samplers if type(getattr(sampler, "epoch", None)) is int), 0
+    )
 
-    def begin(epoch: int) -> None:
-        for each in counting:
-            each.set_epoch(epoch)
+    def start_epoch(epoch: int) -> None:
+        for sampler in epoch_samplers:
+            sampler.set_epoch(epoch)
         for generator, state in zip(generators, note.generators, strict=False):
             generator.set_state(torch.frombuffer(bytearray(state), dtype=torch.uint8))
 
-    def fits(epoch: int) -> bool:
-        begin(epoch)
+    def gives_saved_indices(epoch: int) -> bool:
+        start_epoch(epoch)
         rng.set_rng(rng.unpack(note.states[0]))
         indices = iter(loader._index_sampler)
         torch.empty((), dtype=torch.int64).random_(generator=loader.generator)  # as an iterator does, for its workers
         if 0 < note.delivered < len(note.states) and not loader.num_workers:
             rng.set_rng(rng.unpack(note.states[1]))
-        asked = note.delivered + loader.num_workers * (loader.prefetch_factor or 0)
-        last = deque(itertools.islice(indices, asked), maxlen=1)
-        return any(zlib.crc32(repr(each).encode()) == note.indices for each in last)
+        requested = note.delivered + loader.num_workers * (loader.prefetch_factor or 0)
+        last = deque(itertools.islice(indices, requested), maxlen=1)
+        return bool(last) and zlib.crc32(repr(last[0]).encode()) == note.indices
 
-    found: int | None = next(iter(epochs), present)
+    likely_epoch = next(iter(epochs), current_epoch)
+    matching_epoch: int | None = likely_epoch
     if note.indices:
+        candidates = [current_epoch]
+        if epoch_samplers:
+            candidates = list(dict.fromkeys([*epochs, current_epoch, *counts, *range(MAX_EPOCHS)]))
         with contextlib.suppress(TypeError):  # its indices have no length
-            tried = dict.fromkeys([*epochs, present, *counts, *range(MAX_EPOCHS)]) if counting else [present]
-            found = next(filter(fits, tried), None)
-    begin(next(iter(epochs), present) if found is None else found)
-    return found is not None
+            matching_epoch = next(filter(gives_saved_indices, candidates), None)
+    if matching_epoch is None:
+        start_epoch(likely_epoch)
+        return False
+    start_epoch(matching_epoch)
+    return True

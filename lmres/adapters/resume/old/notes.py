@@ -41,7 +41,7 @@ class OldNotes(NamedTuple):
 
     def recent_optimizers(self, step: int) -> list[int]:
         """Return the numbers of the optimizers that were in use at this step."""
-        return [number for number, last in self.living["optimizers"] if last >= step - 1]
+        return [number for number, last_used in self.living["optimizers"] if last_used >= step - 1]
 
 
 class IteratorNote(NamedTuple):
@@ -58,5 +58,8 @@ class IteratorNote(NamedTuple):
 
 
 def notes_of(captured: Captured) -> list[IteratorNote]:
-    stored = msgspec.msgpack.decode(captured.note(upgrade.GENERATORS))[1]
-    return [IteratorNote(*stored[number][:6]) for number in sorted(stored) if number]  # 0 has the notes of bookmarks
+    rng_notes = msgspec.msgpack.decode(captured.note(upgrade.GENERATORS))
+    by_iterator = rng_notes[1]
+    numbers = [number for number in sorted(by_iterator) if number]  # 0 has the notes of bookmarks
+    field_count = len(IteratorNote._fields)
+    return [IteratorNote(*by_iterator[number][:field_count]) for number in numbers]

@@ -45,15 +45,21 @@ Setter = Callable[[Any], Any]
 
 def old_scopes(frame: FrameType) -> dict[str, Scope]:
     """Return the scopes up to this frame by their old names: the running ones first, from the outside."""
-    running = [each for each in stack(frame) if not each.f_code.co_filename.startswith("<")]
-    found: dict[str, Scope] = {}
-    for at, each in enumerate(running):
-        scope = scope_of(each)
-        is_own = is_program(each.f_code.co_filename)
-        number = sum(is_program(inner.f_code.co_filename) is is_own for inner in running[at + 1 :])
-        name = f"{'' if is_own else LIBRARY}{number}:{each.f_code.co_name}"
-        found[module_of(each).replace(".", "/") if is_own and scope.names is each.f_globals else name] = scope
-    return found | {name.replace(".", "/"): scope for name, scope in scopes(frame).items() if scope.frame is None}
+    running = [caller for caller in stack(frame) if not caller.f_code.co_filename.startswith("<")]
+    by_name: dict[str, Scope] = {}
+    for position, caller in enumerate(running):
+        scope = scope_of(caller)
+        is_user_code = is_program(caller.f_code.co_filename)
+        if is_user_code and scope.names is caller.f_globals:
+            name = module_of(caller).replace(".", "/")
+        else:
+            depth = sum(1 for inner in running[position + 1 :] if is_program(inner.f_code.co_filename) is is_user_code)
+            prefix = "" if is_user_code else LIBRARY
+            name = f"{prefix}{depth}:{caller.f_code.co_name}"
+        by_name[name] = scope
+
+    modules = {name.replace(".", "/"): scope for name, scope in scopes(frame).items() if scope.frame is None}
+    return by_name | modules
 
 
 def running_in(roots: Mapping[str, Scope]) -> Functions:
@@ -62,7 +68,22 @@ def running_in(roots: Mapping[str, Scope]) -> Functions:
 
 def assigned_in(running: Functions) -> set[str]:
     """Return the paths of the variables that the running loops of these functions assign."""
-    return {f"{path}.{name}" for path, _, at in running for name in flow_of(at.f_code).variables(at.f_lasti)[0]}
+    paths: set[str] = set()
+    for path, _, frame in running:
+        assigned, _ = flow_of(frame.f_code).variables(frame.f_lasti)
+        paths.update(f"{path}.{name}" for name in assigned)
+    return paths
+
+
+def in_library(path: str) -> bool:
+    """Return whether a path starts at a library's function rather than in the user's code."""
+    return path.startswith(LIBRARY)
+
+
+def function_name(path: str) -> str:
+    """Return the name of the function or module at which a path starts."""
+    scope_path = path.partition(".")[0]
+    return scope_path.rpartition(":")[2]
 
 
 def variable(path: str) -> str:
@@ -71,8 +92,8 @@ def variable(path: str) -> str:
 
 
 def read_path(roots: Mapping[str, Scope], path: str) -> Any:
-    first, *rest = _PART.findall(path)
-    return functools.reduce(_get, rest, roots.get(first, MISSING))
+    root, *parts = _PART.findall(path)
+    return functools.reduce(_get, parts, roots.get(root, MISSING))
 
 
 def write_paths(roots: Mapping[str, Scope], setters: Mapping[str, Setter], passing: set[str]) -> set[str]:
@@ -80,40 +101,46 @@ def write_paths(roots: Mapping[str, Scope], setters: Mapping[str, Setter], passi
     assigns. Their lists and dictionaries are copied first, since they may be rows of a data set."""
     tree: dict[str, Any] = {}
     for path in setters:
-        functools.reduce(lambda node, part: node.setdefault(part, {}), _PART.findall(path), tree)
-    lost = set(setters)
+        subtree = tree
+        for part in _PART.findall(path):
+            subtree = subtree.setdefault(part, {})
+    unrestored = set(setters)
 
-    def put(value: Any, node: dict[str, Any], path: str) -> Any:
+    def restore_value(value: Any, node: dict[str, Any], path: str) -> Any:
         if path in setters:
-            if (new := setters[path](value)) is MISSING:
+            new = setters[path](value)
+            if new is MISSING:
                 return value
-            lost.discard(path)
+            unrestored.discard(path)
             return new
         if (value is None or value is MISSING) and (".len" in node or all(part[0] == "[" for part in node)):
             value = [] if ".len" in node else {}
-        elif type(value) is tuple or (type(value) in (list, dict) and variable(path) in passing and path[0] != LIBRARY):
-            kind = type(value)
-            value = list(value) if type(value) is tuple else copy.copy(value)
-            return kind(fill(value, node, path))
-        return fill(value, node, path)
+        elif type(value) is tuple:
+            return tuple(restore_children(list(value), node, path))
+        elif type(value) in (list, dict) and variable(path) in passing and not in_library(path):
+            value = copy.copy(value)
+        return restore_children(value, node, path)
 
-    def fill(owner: Any, node: dict[str, Any], path: str) -> Any:
+    def restore_children(owner: Any, node: dict[str, Any], path: str) -> Any:
         if isinstance(owner, (list, deque)) and ".len" in node:
             count = setters[f"{path}.len"](0)
-            if count > MAX_ITEMS or not all(_is_plain(node.get(f"[{at}]")) for at in range(len(owner), count)):
+            if count > MAX_ITEMS or not all(_is_plain(node.get(f"[{index}]")) for index in range(len(owner), count)):
                 return owner
-            views.set_items(owner, None, [*owner, *[None] * count][:count])
-            lost.discard(f"{path}.len")
-        for part, below in node.items():
+            padded = list(owner) + [None] * count
+            views.set_items(owner, None, padded[:count])
+            unrestored.discard(f"{path}.len")
+
+        for part, child in node.items():
             if part != ".len" or not isinstance(owner, (*_LISTS, set, frozenset)):
-                new = put(old := _get(owner, part), below, path + part)
+                old = _get(owner, part)
+                new = restore_value(old, child, path + part)
                 if new is not old and not _set(owner, part, new):
-                    lost.update(each for each in setters if each.startswith(path + part))
+                    unrestored.update(other for other in setters if other.startswith(path + part))
         return owner
 
     for name in tree.keys() & roots.keys():
-        fill(roots[name], tree[name], name)
-    return lost
+        restore_children(roots[name], tree[name], name)
+    return unrestored
 
 
 def plain(then: Any, now: Any) -> Any:
@@ -135,9 +162,11 @@ def _is_plain(node: dict[str, Any] | None) -> bool:
 
 def _key(owner: Any, part: str) -> Any:
     if part[0] == ".":
-        return int(part[1:]) if part[1:].isdigit() else part[1:]
+        name = part[1:]
+        return int(name) if name.isdigit() else name
     if part[1] == "#":
-        return list(owner)[int(part[2:-1])]
+        position = int(part[2:-1])
+        return list(owner)[position]
     return ast.literal_eval(part[1:-1])
 
 
@@ -153,23 +182,26 @@ def _get(owner: Any, part: str) -> Any:
                 return Scope(owner.gi_frame)
             return inspect.unwrap(owner)
         if type(owner) is FunctionType:
-            return frames.contents((owner.__closure__ or ())[owner.__code__.co_freevars.index(name)])
+            cells = owner.__closure__ or ()
+            return frames.contents(cells[owner.__code__.co_freevars.index(name)])
         if isinstance(owner, dict):
             return dict.get(owner, _key(owner, part), MISSING)
         if isinstance(owner, _LISTS):
             if name == "len":
                 return len(owner)
             return owner[_key(owner, part)]
-        for members in ("_modules", "_parameters", "_buffers") if isinstance(owner, torch.nn.Module) else ():
-            if name in vars(owner)[members]:
-                return vars(owner)[members][name]
+        if isinstance(owner, torch.nn.Module):
+            for members in ("_modules", "_parameters", "_buffers"):
+                if name in vars(owner)[members]:
+                    return vars(owner)[members][name]
+
         if type(owner) is MethodType:
-            found = owner.__self__
+            attribute = owner.__self__
         else:
-            found = inspect.getattr_static(owner, name)
-        if type(found) is MemberDescriptorType:
-            return found.__get__(owner)
-        return found
+            attribute = inspect.getattr_static(owner, name)
+        if type(attribute) is MemberDescriptorType:
+            return attribute.__get__(owner)
+        return attribute
     return MISSING
 
 

@@ -13,7 +13,6 @@ A loop is left after its first round, which runs in the sandbox, like all code u
 from __future__ import annotations
 
 import ast
-import functools
 import math
 import sys
 from collections.abc import Iterable, Mapping
@@ -25,7 +24,7 @@ from lmres.adapters.program.source import SourceLoop, function_of, stored_names
 from lmres.adapters.resume.attempt import ResumeAttempt
 from lmres.adapters.resume.old.loops import count_rounds, evaluated, for_loops, untrace
 from lmres.adapters.resume.old.notes import OldNotes
-from lmres.adapters.resume.old.paths import LIBRARY, Functions, assigned_in, running_in, variable
+from lmres.adapters.resume.old.paths import Functions, assigned_in, function_name, in_library, running_in, variable
 from lmres.adapters.variables.nodes import same
 from lmres.adapters.variables.scopes import Scope, is_program
 from lmres.errors import StateMismatch
@@ -33,8 +32,8 @@ from lmres.errors import StateMismatch
 
 def refuse(step: int, why: str) -> NoReturn:
     raise StateMismatch(
-        f"an older lmres has written the state of step {step} without a record of loops, and {why}. The state is"
-        " unchanged. Let that lmres finish the run, or set workers.resume: env and start the loop at"
+        f"cannot resume: an older lmres version saved the state of step {step} without loop positions, and {why}."
+        " The state is unchanged. Finish the run with that version, or set workers.resume: env and start the loop at"
         " LMRES_RESUME_STEP"
     )
 
@@ -65,75 +64,115 @@ class Phases:
         """Return how many of the running loops had ended at the snapshot. Raises StateMismatch if that is not known."""
         step = self._captured.step
         stack = running_in(scopes)
-        outer = stack[: next((at + 1 for at, (_, scope, _) in enumerate(stack) if scope.is_in_loop), 0)]
-        is_own = bool(outer) and outer[-1][0][0] != LIBRARY
-        running, outer = ([each for each in part if each[0][0] != LIBRARY] for part in (stack, outer))
-        used = self._notes.recent_optimizers(step)
-        has_later_optimizer = min(used, default=0) > self._engine.objects.optimizers.count > 0
-        is_shown = self._variables_show(outer)
-        if not is_own:
-            if is_shown or has_later_optimizer:
-                refuse(step, "it is of a later training than the first one, whose loop cannot be left")
+        outer = _up_to_first_loop(stack)
+        is_user_loop = False
+        if outer:
+            loop_path, _, _ = outer[-1]
+            is_user_loop = not in_library(loop_path)
+        running = _user_functions(stack)
+        outer = _user_functions(outer)
+
+        recent_optimizers = self._notes.recent_optimizers(step)
+        has_later_optimizer = min(recent_optimizers, default=0) > self._engine.objects.optimizers.count > 0
+        has_later_variables = self._variables_show(outer)
+        if not is_user_loop:
+            if has_later_variables or has_later_optimizer:
+                refuse(step, "it belongs to a later training phase, but the loop of the first one cannot be skipped")
             return 0
+
         if has_new_settings or (self.left and self._engine.attempts != self._attempts + 1):
             self._before = math.nan
-        rounds = count_rounds(scopes, self._captured, self._values, self._first)
-        done = _done(rounds)
-        total = math.prod(count for _, count in rounds)
-        made = step - self._before
-        has_twin = _has_twin(outer, running)
+        progress = count_rounds(scopes, self._captured, self._values, self._first)
+        iterations = _done(progress)
+        total = math.prod(count for _, count in progress)
+        steps = step - self._before
+        has_similar_loop = _has_twin(outer, running)
         self._before += total
-        if is_shown:
-            return len(rounds)
+        if has_later_variables:
+            return len(progress)
+
         # The first step of a further optimizer is not counted. With accumulation a step takes several rounds.
-        if done < total and (made <= done <= made + len(self.left) or (0 < made < done and done % made == 0)):
+        matches_steps = steps <= iterations <= steps + len(self.left)
+        matches_with_accumulation = 0 < steps < iterations and iterations % steps == 0
+        if iterations < total and (matches_steps or matches_with_accumulation):
             return 0
-        if rounds[1:] and len(used) == 1 and (siblings := _siblings(running)):
+
+        siblings = []
+        if len(progress) > 1 and len(recent_optimizers) == 1:
+            siblings = _siblings(running)
+        if siblings:
             self._before = math.nan
-            (at, count) = rounds[-1]
-            within = made - _done(rounds[:-1]) * (count + sum(siblings))
-            if within == at or (len(siblings) == 1 and count <= within < count + sum(siblings)):
-                return int(within != at)
-            if made >= (_done(rounds[:-1]) + 1) * count and not at < count - 1:
-                refuse(step, "it may be of either of two loops that take turns with one optimizer")
-        elif (has_twin or has_later_optimizer) and made + len(self.left) >= total:
-            return len(rounds)
+            ended = self._ended_among_siblings(progress, siblings, steps)
+            if ended is not None:
+                return ended
+        elif (has_similar_loop or has_later_optimizer) and steps + len(self.left) >= total:
+            return len(progress)
+
         holders = {f"{path}.{name}" for path, scope, _ in outer for name in self._holders_of_optimizers(scope)}
-        here = {_function(path) for path in (*scopes, *self._first)}
-        has_others = any(path[0] != LIBRARY and _function(path) not in here for path in self._values)
-        if (has_twin or has_others) and has_later_optimizer and holders.isdisjoint(assigned_in(outer)):
-            return len(rounds)
-        if has_twin and holders:
-            refuse(step, "it may be of either of two loops with the same variables")
+        known_functions = {function_name(path) for path in (*scopes, *self._first)}
+        has_other_functions = any(
+            not in_library(path) and function_name(path) not in known_functions for path in self._values
+        )
+        if (has_similar_loop or has_other_functions) and has_later_optimizer and holders.isdisjoint(assigned_in(outer)):
+            return len(progress)
+        if has_similar_loop and holders:
+            refuse(step, "it could belong to either of two loops with the same variables")
         return 0
+
+    def _ended_among_siblings(
+        self, progress: list[tuple[float, float]], sibling_lengths: list[float], steps: float
+    ) -> int | None:
+        """Like ``ended``, for inner loops that alternate within an outer one. Return None if the steps do not tell."""
+        position, length = progress[-1]
+        outer_iterations = _done(progress[:-1])
+        steps_per_outer_iteration = length + sum(sibling_lengths)
+        offset = steps - outer_iterations * steps_per_outer_iteration
+        if offset == position:
+            return 0
+        if len(sibling_lengths) == 1 and length <= offset < steps_per_outer_iteration:
+            return 1
+
+        is_mid_loop = position < length - 1  # false if either is NaN
+        if steps >= (outer_iterations + 1) * length and not is_mid_loop:
+            refuse(self._captured.step, "it could belong to either of two loops that take turns with one optimizer")
+        return None
 
     def _variables_show(self, outer: Functions) -> bool:
         """Return whether the snapshot has other functions, or variables that the running loops cannot have assigned."""
         paths = {variable(path) for path in (*self._values, *self._notes.tensors)}
-        functions, at_first = ({_function(path) for path in each} for each in (paths, self._first))
+        saved_functions = {function_name(path) for path in paths}
+        initial_functions = {function_name(path) for path in self._first}
         for path, scope, frame in outer:
-            now = scope.variables()
+            variables = scope.variables()
             code = frame.f_code
-            has_values = any(type(each) in (int, float, str) for each in now.values())
-            if has_values and _function(path) not in functions and (self.left or _function(path) in at_first):
+            function = function_name(path)
+            has_values = any(type(value) in (int, float, str) for value in variables.values())
+            if has_values and function not in saved_functions and (self.left or function in initial_functions):
                 return True
-            later = {each for node in _later(frame) for each in stored_names(node)}
-            declared = (each.node for each in function_of(frame).statements)
-            shared = {name for each in _walk(declared, ast.Global, ast.Nonlocal) for name in each.names}
-            for name in {*later, *code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]} - shared:
-                if (key := f"{path}.{name}") not in paths or key in self._excused | assigned_in(outer):
+
+            assigned_later = {name for node in _later(frame) for name in stored_names(node)}
+            arguments = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
+            statements = (statement.node for statement in function_of(frame).statements)
+            nonlocals = {name for node in _walk(statements, ast.Global, ast.Nonlocal) for name in node.names}
+            for name in {*assigned_later, *arguments} - nonlocals:
+                key = f"{path}.{name}"
+                if key not in paths or key in self._excused | assigned_in(outer):
                     continue
-                if name not in now and key not in self._first:
+                if name not in variables and key not in self._first:
                     return True
                 has_changed = key in self._first and key in self._notes.changed
-                if has_changed and not self.left and same(self._first[key], now.get(name)):
+                if has_changed and not self.left and same(self._first[key], variables.get(name)):
                     return True
         return False
 
     def _holders_of_optimizers(self, scope: Scope) -> list[str]:
-        known = self._engine.objects.optimizers
-        held = {name: (each, *getattr(each, "__dict__", {}).values()) for name, each in scope.variables().items()}
-        return [name for name, things in held.items() if any(each in known for each in things)]
+        optimizers = self._engine.objects.optimizers
+        names = []
+        for name, value in scope.variables().items():
+            attributes = getattr(value, "__dict__", {}).values()
+            if any(candidate in optimizers for candidate in (value, *attributes)):
+                names.append(name)
+        return names
 
     # -- leaving -------------------------------------------------------------------------------------------------------
 
@@ -141,16 +180,21 @@ class Phases:
         """Let so many of the innermost loops end after this round. Call ``stop`` at the arrival."""
         running = running_in(scopes)
         ending = self._engine.loops.place(innermost).loops[-count:]
-        self._engine.loops.recall([each.site for each in ending], [{}] * count)  # the next routes need them
+        self._engine.loops.recall([entry.site for entry in ending], [{}] * count)  # the next routes need them
         self.left.append(str(ending[0].site))
         self._excused |= assigned_in(running)
         self._attempts = self._engine.attempts
-        self._leaving = {frame: [each.loop for each in ending if each.code is frame.f_code] for _, _, frame in running}
+        self._leaving = {
+            frame: [entry.loop for entry in ending if entry.code is frame.f_code] for _, _, frame in running
+        }
+
         for path, scope, frame in running:
             for loop in for_loops(path, scope):
-                if any(each.statement.node is loop.node for each in self._leaving[frame]):
+                if any(entry.statement.node is loop.node for entry in self._leaving[frame]):
                     loop.end()
-            frame.f_trace, frame.f_trace_opcodes = self._trace, is_program(frame.f_code.co_filename)
+            frame.f_trace = self._trace
+            frame.f_trace_opcodes = is_program(frame.f_code.co_filename)
+
         if len(self.left) == 1:
             untraced(Phases._trace.__code__, all_below=True)
             self._tracer = sys.gettrace()
@@ -165,8 +209,9 @@ class Phases:
 
     def stepped(self) -> None:
         """Raise StateMismatch unless this step is of the first round of a loop that is left."""
-        if not self.is_leaving or self._engine.attempts - self._attempts > max(1, len(self._engine.objects.optimizers)):
-            refuse(self._captured.step, f"the loop {self.left[-1]}, which had ended, cannot be left")
+        steps = self._engine.attempts - self._attempts
+        if not self.is_leaving or steps > max(1, len(self._engine.objects.optimizers)):
+            refuse(self._captured.step, f"the loop {self.left[-1]}, which had already finished, cannot be skipped")
 
     def _trace(self, frame: FrameType, event: str, _: object) -> Any:
         if event == "call":
@@ -178,11 +223,13 @@ class Phases:
             self._sandbox.guard_call(frame)
         elif loops := self._leaving.get(frame):
             self._engine.count_evaluations(counts=False)  # a step during a resume sets it
-            loops[:] = [each for each in loops if event != "return" and each.has(frame.f_lineno or each.end)]
+            if event == "return":
+                loops.clear()
+            loops[:] = [loop for loop in loops if loop.has(frame.f_lineno or loop.end)]
             for loop in loops:
                 if event == "line" and loop.target is None and loop.head == frame.f_lasti:
                     loop.jump_out(frame)
-            loops[:] = [each for each in loops if each.has(frame.f_lineno or each.end)]  # a jump gives no new event
+            loops[:] = [loop for loop in loops if loop.has(frame.f_lineno or loop.end)]  # a jump gives no new event
         return self._trace
 
     def stop(self) -> None:
@@ -193,57 +240,79 @@ class Phases:
 
 
 def _done(rounds: Iterable[tuple[float, float]]) -> float:
-    return functools.reduce(lambda done, each: done * each[1] + each[0], rounds, 0.0)
+    completed = 0.0
+    for position, length in rounds:
+        completed = completed * length + position
+    return completed
 
 
-def _function(path: str) -> str:
-    return path.partition(".")[0].rpartition(":")[2]
+def _up_to_first_loop(running: Functions) -> Functions:
+    """Return the outermost function that runs a loop, preceded by its callers. Empty if no loop runs."""
+    for depth, (_, scope, _) in enumerate(running):
+        if scope.is_in_loop:
+            return running[: depth + 1]
+    return []
+
+
+def _user_functions(running: Functions) -> Functions:
+    return [(path, scope, frame) for path, scope, frame in running if not in_library(path)]
 
 
 def _walk(nodes: Iterable[ast.AST], *kinds: type) -> list[Any]:
-    return [each for node in nodes for each in ast.walk(node) if isinstance(each, kinds)]
+    return [child for node in nodes for child in ast.walk(node) if isinstance(child, kinds)]
 
 
 def _later(frame: FrameType, level: int = 0) -> list[Any]:
     """Return the statements that can follow a frame's running loop of this level, or else its present statement."""
     function = function_of(frame)
     loops = function.running(frame)
-    present = function.statement_at(frame.f_lineno or 0)
-    if present is None:
+    current = function.statement_at(frame.f_lineno or 0)
+    if current is None:
         return []
-    end = loops[level].end if loops else present.last
-    found = (each for each in function.statements if each.first > end and not present.excludes(each))
-    return [each.node for each in found if not isinstance(each.node, (ast.FunctionDef, ast.ClassDef))]
+    end = loops[level].end if loops else current.last
+    following = (
+        statement for statement in function.statements if statement.first > end and not current.excludes(statement)
+    )
+    return [
+        statement.node for statement in following if not isinstance(statement.node, (ast.FunctionDef, ast.ClassDef))
+    ]
 
 
 def _trains(node: ast.AST, frame: FrameType, running: Functions) -> bool:
     """Return whether a statement calls ``backward``, or the function that the frame calls now."""
-    inner = {each.f_code.co_name for _, _, each in running if each is not frame}
-    present = function_of(frame).statement_at(frame.f_lineno or 0)
+    running_names = {other.f_code.co_name for _, _, other in running if other is not frame}
+    current = function_of(frame).statement_at(frame.f_lineno or 0)
 
-    def called(node: ast.AST) -> set[tuple[type, str]]:
-        return {(type(each.func), ast.unparse(each.func).rpartition(".")[2]) for each in _walk([node], ast.Call)}
+    def calls_in(node: ast.AST) -> set[tuple[type, str]]:
+        return {(type(call.func), ast.unparse(call.func).rpartition(".")[2]) for call in _walk([node], ast.Call)}
 
-    if present is not None:
-        wanted = {each for each in called(present.node) if each[1] in inner}
-    else:
-        wanted = set()
-    return not called(node).isdisjoint({(ast.Attribute, "backward"), *wanted})
+    training_calls: set[tuple[type, str]] = {(ast.Attribute, "backward")}
+    if current is not None:
+        training_calls.update((node_type, name) for node_type, name in calls_in(current.node) if name in running_names)
+    return not calls_in(node).isdisjoint(training_calls)
 
 
 def _has_twin(outer: Functions, running: Functions) -> bool:
     """Return whether a later statement may train, and assign no other variables than the running loop has."""
-    *callers, (_, scope, home) = outer
-    loops = [node for node in _later(home) if isinstance(node, (ast.For, ast.While)) and _trains(node, home, running)]
-    return any(
-        set(stored_names(getattr(node, "target", ast.Pass()))) <= scope.variables().keys() for node in loops
-    ) or any(_trains(node, frame, running) for _, _, frame in callers for node in _later(frame))
+    *callers, (_, scope, loop_frame) = outer
+    for node in _later(loop_frame):
+        if isinstance(node, (ast.For, ast.While)) and _trains(node, loop_frame, running):
+            target = getattr(node, "target", ast.Pass())
+            if set(stored_names(target)) <= scope.variables().keys():
+                return True
+    return any(_trains(node, frame, running) for _, _, frame in callers for node in _later(frame))
 
 
 def _siblings(running: Functions) -> list[float]:
     """Return the lengths of the training loops that follow the innermost one, in the same round of an outer loop."""
-    _, scope, frame = [each for each in running if each[1].is_in_loop][-1]
-    end = min((each.end for each in function_of(frame).running(frame)[:-1]), default=math.inf)
-    loops = (node for node in _later(frame, -1) if isinstance(node, (ast.For, ast.While)) and node.lineno <= end)
-    texts = (f"len({ast.unparse(getattr(node, 'iter', node))})" for node in loops if _trains(node, frame, running))
-    return [evaluated(text, scope, {}) or math.nan for text in texts]
+    in_loops = [(scope, frame) for _, scope, frame in running if scope.is_in_loop]
+    scope, frame = in_loops[-1]
+    outer_loops = function_of(frame).running(frame)[:-1]
+    last_line = min((loop.end for loop in outer_loops), default=math.inf)
+
+    lengths = []
+    for node in _later(frame, -1):
+        if isinstance(node, (ast.For, ast.While)) and node.lineno <= last_line and _trains(node, frame, running):
+            iterable = ast.unparse(getattr(node, "iter", node))
+            lengths.append(evaluated(f"len({iterable})", scope, {}) or math.nan)
+    return lengths
