@@ -30,7 +30,7 @@ MAX_CHARS = 96 << 20
 MAX_BUNDLES = 512
 REQUEST_MS = 10_000
 PAUSE_S = 1.0
-NOT_SHARED = "the compilers' caches are not shared, so a standby has to compile: %s"
+NOT_SHARED = "failed to share compiler caches: %s; training continues, but a standby must recompile when it takes over"
 
 
 class _Entry(msgspec.Struct, frozen=True, array_like=True):
@@ -55,8 +55,8 @@ class CompilerCaches:
         self._shared: set[str] = set()
         shutil.rmtree(self._made.parent, ignore_errors=True)
         try:
-            for folder in (self._received, self._made):
-                folder.mkdir(parents=True, exist_ok=True)
+            for directory in (self._received, self._made):
+                directory.mkdir(parents=True, exist_ok=True)
         except OSError as error:
             log.warning(NOT_SHARED, error)
 
@@ -95,15 +95,15 @@ class CompilerCaches:
             self._closing.wait(PAUSE_S)
 
     def _get(self, key: str) -> StoreEntry | None:
-        (found,) = self._store.transact(Txn(success=(Get(key=key),)), timeout_ms=REQUEST_MS).reads
-        return found[0] if found else None
+        (entries,) = self._store.transact(Txn(success=(Get(key=key),)), timeout_ms=REQUEST_MS).reads
+        return entries[0] if entries else None
 
     def _index(self) -> tuple[dict[str, _Entry], int]:
         """Return the bundles by name, and the revision of that list."""
-        found = self._get(f"{self._prefix}index")
-        if found:
-            return (msgspec.json.decode(found.value, type=dict[str, _Entry]), found.mod_revision)
-        return ({}, 0)
+        entry = self._get(f"{self._prefix}index")
+        if entry is None:
+            return {}, 0
+        return msgspec.json.decode(entry.value, type=dict[str, _Entry]), entry.mod_revision
 
     def _put(self, name: str, value: str, *compares: Compare) -> bool:
         """Write a key, unless the run has ended and its keys are gone."""
@@ -116,34 +116,47 @@ class CompilerCaches:
 
     def _publish(self, path: Path) -> None:
         name = path.stem
-        me = self._context.me.node_id
+        node_id = self._context.me.node_id
         index, revision = self._index()
-        if name not in self._shared and (name not in index or index[name].writer == me):  # an answer may have been lost
-            text = base64.b64encode(zlib.compress(path.read_bytes(), 1)).decode()
-            index[name] = _Entry(me, len(text))
-            if len(index) > MAX_BUNDLES or sum(each.chars for each in index.values()) > MAX_CHARS:
-                warning = "the store has no room for %d KiB more of compiled code: a standby has to compile it"
-                log.warning(warning, len(text) >> 10)
-            else:
-                unchanged = Compare(key=f"{self._prefix}index", mod_revision=revision)
-                pieces = ((f"{name}/{at}", text[at : at + PIECE_CHARS]) for at in range(0, len(text), PIECE_CHARS))
-                if not (
-                    self._put("index", msgspec.json.encode(index).decode(), unchanged)
-                    and all(self._put(*each) for each in pieces)
-                ):
-                    self._wake.set()
-                    return
+        may_write = name not in index or index[name].writer == node_id  # an answer may have been lost
+        if name not in self._shared and may_write:
+            encoded = base64.b64encode(zlib.compress(path.read_bytes(), level=1)).decode()
+            index[name] = _Entry(node_id, len(encoded))
+            if len(index) > MAX_BUNDLES or sum(entry.chars for entry in index.values()) > MAX_CHARS:
+                log.warning(
+                    "the store has no room for another %d KiB of compiler cache; training continues, but a standby "
+                    "must recompile this code when it takes over",
+                    len(encoded) >> 10,
+                )
+            elif not self._upload(name, encoded, index, revision):
+                self._wake.set()
+                return
+
         self._shared.add(name)
         path.unlink()
 
+    def _upload(self, name: str, encoded: str, index: dict[str, _Entry], revision: int) -> bool:
+        """Write the index if it is still at ``revision``, then the bundle's chunks. Return whether all succeeded."""
+        unchanged = Compare(key=f"{self._prefix}index", mod_revision=revision)
+        if not self._put("index", msgspec.json.encode(index).decode(), unchanged):
+            return False
+        for offset in range(0, len(encoded), PIECE_CHARS):
+            if not self._put(f"{name}/{offset}", encoded[offset : offset + PIECE_CHARS]):
+                return False
+        return True
+
     def _fetch(self) -> None:
-        for name, entry in self._index()[0].items():
-            keys = [f"{self._prefix}{name}/{at}" for at in range(0, entry.chars, PIECE_CHARS)]
-            if name in self._shared or not name.isalnum() or not keys or self._get(keys[-1]) is None:  # not yet written
+        index, _ = self._index()
+        for name, entry in index.items():
+            if name in self._shared or not name.isalnum():
                 continue
-            text = "".join(found.value for found in map(self._get, keys) if found is not None)
-            unfinished = self._received / name
-            size = unfinished.write_bytes(zlib.decompress(base64.b64decode(text, validate=True)))
-            unfinished.replace(unfinished.with_suffix(BUNDLE_SUFFIX))
+            keys = [f"{self._prefix}{name}/{offset}" for offset in range(0, entry.chars, PIECE_CHARS)]
+            if not keys or self._get(keys[-1]) is None:  # not yet written
+                continue
+
+            encoded = "".join(chunk.value for chunk in map(self._get, keys) if chunk is not None)
+            temp_path = self._received / name
+            size = temp_path.write_bytes(zlib.decompress(base64.b64decode(encoded, validate=True)))
+            temp_path.replace(temp_path.with_suffix(BUNDLE_SUFFIX))
             self._shared.add(name)
             self._context.events.emit("compiled_received", self._wanted_in, from_node=entry.writer, bytes=size)

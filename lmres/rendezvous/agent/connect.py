@@ -49,8 +49,8 @@ SAY_AFTER_S = 10.0
 OCCUPIED_S = 20.0
 """Under ``lmres run``, a local port on which no store answers for this long belongs to another program."""
 NO_MEMBER = (
-    ". Most of these members must run: start an agent on each of their hosts, which then starts its member, or name an "
-    "etcd cluster that runs"
+    ". A majority of these etcd members must be running: start an agent on each of their hosts (the agent starts the "
+    "member), or point --rdzv-endpoint at a running etcd cluster"
 )
 
 
@@ -85,8 +85,10 @@ def connect(
     secret = read_secret(options.store.secret_file)  # a problem with it must be known before anything starts
     if options.store.type == "tcp":
         return _connect_tcp(options, client_id, state_dir, secret)
+
     store = EtcdStore(options.store, client_id=client_id, secret=secret)
     supervisor = None
+    prepare = None
     if options.store.etcd.user is None and not options.store.etcd.has_tls:  # these belong to a cluster that exists
         supervisor = MemberSupervisor(
             store=store,
@@ -99,8 +101,9 @@ def connect(
             silent_s=10 + 2 * (heartbeat_timeout_s or 5.0),
             has_heartbeats=heartbeat_timeout_s is not None,
         )
-    look = supervisor.look if supervisor is not None else None
-    _first_answer(store, options, options.timeout_s, prepare=look, hint=lambda: NO_MEMBER)
+        prepare = supervisor.look
+
+    _first_answer(store, options, options.timeout_s, prepare=prepare, hint=lambda: NO_MEMBER)
     if secret is None:
         _check_unsigned(store, options.run_key)
     address = _own_address(options, store.local_address() or "")
@@ -110,7 +113,7 @@ def connect(
 
 
 def _connect_tcp(options: AgentOptions, client_id: str, state_dir: Path, secret: Secret | None) -> StoreConnection:
-    start = time.monotonic()
+    start_s = time.monotonic()
     try:
         addresses = resolve(options.host, timeout_s=min(options.timeout_s, options.join_timeout_s))
     except StoreUnavailable as error:
@@ -128,25 +131,27 @@ def _connect_tcp(options: AgentOptions, client_id: str, state_dir: Path, secret:
                 server = start_server(listener, log_path=state_dir / "store.log", secret_file=options.store.secret_file)
             elif options.launch_group is not None and time.monotonic() - resolved_s > OCCUPIED_S:
                 raise ConfigError(
-                    f"the address {options.endpoint} is already in use by another program. End that program, or choose "
-                    "another port with --master-port or --rdzv-endpoint"
+                    f"the address {options.endpoint} is already in use by another program. Stop that program, or "
+                    "choose another port with --master-port or --rdzv-endpoint"
                 )
 
     def hint() -> str:
         if is_local_endpoint(store.addresses, override=options.is_host):
             return ""
-        theirs = ", ".join(store.addresses)
-        ours = ", ".join(sorted(local_addresses()))
+        endpoint_addresses = ", ".join(store.addresses)
+        host_addresses = ", ".join(sorted(local_addresses()))
         return (
-            f". The endpoint leads to {theirs}; this host's addresses are {ours}, so it does not host "
-            f"the store. If it should host it, give --rdzv-conf=is_host=true"
+            f". The endpoint resolves to {endpoint_addresses}; this host's addresses are {host_addresses}, so it does "
+            "not host the store. If it should, pass --rdzv-conf=is_host=true"
         )
 
-    _first_answer(store, options, max(1.0, options.timeout_s - (time.monotonic() - start)), prepare=prepare, hint=hint)
+    remaining_s = options.timeout_s - (time.monotonic() - start_s)
+    _first_answer(store, options, max(1.0, remaining_s), prepare=prepare, hint=hint)
+
     address = _own_address(options, store.local_address() or store.addresses[0])
     ends_store = server is not None and store_ends_with_agent()
     if ends_store:
-        log.debug("the store ends with this agent: if it is told to end, the whole run saves its state and ends")
+        log.debug("the store exits with this agent: if this agent is preempted, the run saves its state and stops")
     return StoreConnection(store, address, client_id, secret, server=server, ends_store=ends_store)
 
 
@@ -156,12 +161,12 @@ def _own_address(options: AgentOptions, connected: str) -> str:
 
 def _check_unsigned(store: StoreClient, run: str) -> None:
     """Raise ConfigError if the other agents of the run have a secret. They would ignore this one, and it them."""
-    read = Txn(success=(Get(key=Keys(run=run).of(RunConfig)),))
+    txn = Txn(success=(Get(key=Keys(run=run).of(RunConfig)),))
     try:
-        (found,) = store.transact(read, timeout_ms=FIRST_TRY_MS).reads
+        (entries,) = store.transact(txn, timeout_ms=FIRST_TRY_MS).reads
     except StoreUnavailable:
         return  # the next request deals with that
-    if found and is_signed(found[0].value):
+    if entries and is_signed(entries[0].value):
         raise ConfigError("secret_file: missing; the other agents of this run have one. Give every agent the same file")
 
 
@@ -175,24 +180,25 @@ def _first_answer(
 ) -> None:
     """Wait until the store answers, at most ``timeout_s``. ``prepare`` is called before each attempt. ``hint``: what
     may be wrong if it does not answer."""
-    end = time.monotonic() + timeout_s
-    say_at = time.monotonic() + min(SAY_AFTER_S, timeout_s / 3)
-    pause_s = FIRST_RETRY_S
+    deadline_s = time.monotonic() + timeout_s
+    log_at_s = time.monotonic() + min(SAY_AFTER_S, timeout_s / 3)
+    backoff_s = FIRST_RETRY_S
     while True:
         try:
             if prepare is not None:
                 prepare()
-            store.connect_probe(timeout_ms=min(FIRST_TRY_MS, max(100, round((end - time.monotonic()) * 1000))))
+            remaining_ms = round((deadline_s - time.monotonic()) * 1000)
+            store.connect_probe(timeout_ms=min(FIRST_TRY_MS, max(100, remaining_ms)))
             return
         except (StoreProtocolError, StoreDenied) as error:
             raise ConfigError(f"--rdzv-endpoint={options.endpoint}: {error}") from error
         except StoreUnavailable as error:
-            if time.monotonic() >= end:
+            if time.monotonic() >= deadline_s:
                 store.close()
                 message = f"no store answered at --rdzv-endpoint={options.endpoint} within {timeout_s:.0f} s: {error}"
                 raise StoreLost(message + hint()) from error
-            if time.monotonic() >= say_at:
-                say_at = math.inf
+            if time.monotonic() >= log_at_s:
+                log_at_s = math.inf
                 log.info("waiting for the store at %s, for up to %.0f s (%s)", options.endpoint, timeout_s, error)
-        time.sleep(random.uniform(0, pause_s))
-        pause_s = min(2 * pause_s, RETRY_MAX_S)
+        time.sleep(random.uniform(0, backoff_s))
+        backoff_s = min(2 * backoff_s, RETRY_MAX_S)

@@ -101,8 +101,8 @@ class AgentContext:
 
     def world_nodes(self, plan: Plan) -> int:
         """Return the number of nodes that the program of this plan sees."""
-        sees_all = self.is_replica and self.policy.quorum.world == "fixed"
-        if sees_all:
+        sees_all_replicas = self.is_replica and self.policy.quorum.world == "fixed"
+        if sees_all_replicas:
             return self.agent.settings.config.min_nodes
         return len(plan.active)
 

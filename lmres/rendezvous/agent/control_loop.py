@@ -88,7 +88,7 @@ class ControlLoop:
         self._options = options
         self._life = life
         self._connection = connection
-        used = options.applied_to(policy)
+        effective_policy = options.applied_to(policy)
         token = uuid.uuid4().hex
         address = connection.address
         self._peers = PeerMonitor(
@@ -97,16 +97,17 @@ class ControlLoop:
         me = make_member(options, connection, node_id=node_id, state_dir=state_dir, pulse_port=self._peers.port)
         settings = make_settings(options, policy, torchs, me=me, ends_store=connection.ends_store)
         agent = Agent(settings=settings, new_incarnation=new_incarnation, process_is_dead=process_is_dead)
+
         # No other agent replaces the only node of a run, so its workers may train on while its agent is starved.
-        is_alone = options.max_nodes == 1 and connection.server is not None
-        fence_s = math.inf if is_alone else used.heartbeat.timeout_s
+        is_only_node = options.max_nodes == 1 and connection.server is not None
+        guardian_timeout_s = math.inf if is_only_node else effective_policy.heartbeat.timeout_s
         context = AgentContext(
             run_id=options.run_id,
-            policy=used,
+            policy=effective_policy,
             attach=policy is not None,
             agent=agent,
             events=events,
-            guardian=Guardian(token=token, timeout_s=fence_s),
+            guardian=Guardian(token=token, timeout_s=guardian_timeout_s),
             state_dir=state_dir,
             local_world_size=torchs.local_world_size,
             poke=life.poke,
@@ -116,27 +117,34 @@ class ControlLoop:
             check_identity=options.check_identity,
         )
         self.context = context
-        self._watch = StoreWatch(connection.store.clone(), agent, wake=life.poke, retry_s=used.heartbeat.interval_s)
+
+        self._watch = StoreWatch(
+            connection.store.clone(), agent, wake=life.poke, retry_s=effective_policy.heartbeat.interval_s
+        )
         self._reporter = AgentReporter(context)
         is_trusted = connection.secret is not None or all(means_loopback(host) for host, _ in options.store.endpoints)
-        store = connection.store if is_trusted else None
-        self._readiness = Readiness(context, token=token, launch=torchs.launch, store=store)
-        self.workers = workers = WorkerGroup(
+        trusted_store = connection.store if is_trusted else None
+        self._readiness = Readiness(context, token=token, launch=torchs.launch, store=trusted_store)
+        self.workers = WorkerGroup(
             context,
             token=token,
             forks=self._readiness.forks,
             on_note=self._on_worker_note,
             on_error=self.fail,
-            on_out_of_memory=lambda: self._vault.squeeze() if self._vault is not None else None,
+            on_out_of_memory=self._on_out_of_memory,
             own_processes=self._own_processes,
         )
         self._vault: VaultController | None = None
         if Checkpointing.of(policy).enabled:
             self._vault = VaultController(
-                context, on_event=self._on_vault_event, why_killed=workers.faults.why_killed, step=lambda: workers.step
+                context,
+                on_event=self._on_vault_event,
+                why_killed=self.workers.faults.why_killed,
+                step=lambda: self.workers.step,
             )
-        self._detectors = Detectors(context, workers)
+        self._detectors = Detectors(context, self.workers)
         self._port = MasterPort(options.ports)
+
         self._restarts_left: int | None = None
         self._trail: tuple[Point, ...] = ()
         self._losses: LossCurve | None = None  # the thread of the monitor replaces it
@@ -149,23 +157,27 @@ class ControlLoop:
         self._has_verdict = threading.Event()
 
     def _own_processes(self) -> dict[str, int | None]:
-        forks = self._readiness.forks
+        fork_server = self._readiness.forks
         return {
             "vault": self._vault.pid if self._vault is not None else None,
             "agent": os.getpid(),
-            "warm workers": forks.pid if forks is not None else None,
+            "warm workers": fork_server.pid if fork_server is not None else None,
         }
 
     def start(self, on_round: Callable[[Outcome, Inputs], None]) -> None:
         """Start the parts and the threads. ``on_round`` is called in the control thread, after each round."""
-        for part in (self._vault, self.context.guardian, self._readiness, self.workers, self._peers):
-            if part is not None:
-                part.start()
+        for component in (self._vault, self.context.guardian, self._readiness, self.workers, self._peers):
+            if component is not None:
+                component.start()
         self._life.enter(AgentState.RUNNING)
         start_thread("lmres-pulse", self._pulse, self.fail)
         self._detectors.start()  # after the pulse: it takes time, in which the guardian must not see a frozen process
         self._control = start_thread("lmres-control", lambda: self._run(on_round), self.fail)
         start_thread("lmres-watch", self._watch.run, self.fail)
+
+    def _on_out_of_memory(self) -> None:
+        if self._vault is not None:
+            self._vault.squeeze()
 
     def _on_worker_note(self, worker: WorkerProcess, message: LinkMessage) -> None:
         self._readiness.worker_note(message, is_wrapped=self.workers.is_wrapped)
@@ -206,14 +218,15 @@ class ControlLoop:
         if self._detectors.is_on and not hands_off:
             env[WATCH_VARIABLE] = "1"
         if hands_off and not plan.recovery_step:  # otherwise the workers report it when they have restored their state
-            reason = plan.fallback.reason or "protection may be the cause of the last failures"
-            emit = self.context.events.emit
-            emit("protection_off", plan.generation, adapter="all", parts=["checkpoint"], reason=reason)
+            reason = plan.fallback.reason or "protection may have caused the recent failures"
+            self.context.events.emit(
+                "protection_off", plan.generation, adapter="all", parts=["checkpoint"], reason=reason
+            )
+
         self._reporter.recoveries.formed(plan.generation)
+        restored = None
         if plan.recovery_step:
             restored = Key(plan.recovery_step, plan.recovery_origin)
-        else:
-            restored = None
         self.workers.faults.expect_step_after(self._error_of_added_restart(plan))
         self.workers.begin(plan.generation, self.context.local_world_size, env, restored=restored, origin=plan.origin)
         self._detectors.begin(plan, slot)
@@ -236,17 +249,21 @@ class ControlLoop:
 
     def ending(self) -> End | None:
         """Return how this agent must end, because of an error or by the plan; None while it continues."""
-        return self._life.end_by_error() or (self.outcome.end if self.outcome is not None else None)
+        error_exit = self._life.end_by_error()
+        if error_exit is not None:
+            return error_exit
+        if self.outcome is None:
+            return None
+        return self.outcome.end
 
     def close(self, torch_state: str) -> None:
         """Leave the run and end all parts. Takes a limited time, never raises."""
-        supervisor = self._connection.supervisor
         run_each(
-            lambda: supervisor.stop() if supervisor is not None else None,
+            self._stop_etcd_supervisor,
             lambda: self._finish_unwatched(torch_state),
             lambda: self._life.close(torch_state, is_run_over=self._is_run_over()),
             self.workers.stop,
-            lambda: self._control.join(LEAVE_S + 2.0) if self._control.is_alive() else None,
+            self._join_control_thread,
             lambda: self.workers.join_stop(self.context.policy.workers.stop_grace_s + CLOSE_S),
             lambda: self._report_left(torch_state),
             self.workers.close,
@@ -263,12 +280,21 @@ class ControlLoop:
             self._reap_server,
         )
 
+    def _stop_etcd_supervisor(self) -> None:
+        if self._connection.supervisor is not None:
+            self._connection.supervisor.stop()
+
+    def _join_control_thread(self) -> None:
+        if self._control.is_alive():
+            self._control.join(LEAVE_S + 2.0)
+
     def _is_run_over(self) -> bool:
         return self.outcome is not None and self.outcome.end is not None and self.outcome.end.run_over
 
     def _close_vault(self) -> None:
         if self._vault is not None:
-            self._vault.close(hurry=self._life.notice is not None and self._life.notice.is_over(now_ms()))
+            grace_expired = self._life.notice is not None and self._life.notice.is_over(now_ms())
+            self._vault.close(hurry=grace_expired)
 
     def _report_left(self, torch_state: str) -> None:
         agent = self.context.agent
@@ -305,9 +331,9 @@ class ControlLoop:
 
     def _run(self, on_round: Callable[[Outcome, Inputs], None]) -> None:
         store = self._connection.store
-        beat = self.context.policy.heartbeat
+        heartbeat = self.context.policy.heartbeat
         fence = LeaseFence(
-            timeout_s=beat.timeout_s,
+            timeout_s=heartbeat.timeout_s,
             is_cut_off=lambda timeout_ms: store.is_cut_off(timeout_ms=timeout_ms),
             on_end=self._stand_down,
         )
@@ -318,12 +344,13 @@ class ControlLoop:
             sleep=self._life.sleep,
             endpoint=self._options.endpoint,
             read_timeout_s=self._options.read_timeout_s,
-            heartbeat_interval_s=beat.interval_s,
-            heartbeat_timeout_s=beat.timeout_s,
+            heartbeat_interval_s=heartbeat.interval_s,
+            heartbeat_timeout_s=heartbeat.timeout_s,
             on_no_time=self._rescue,
             first_request_ms=ETCD_REQUEST_MS if self._options.store.type == "etcd" else None,
             lease=None if self.context.is_replica else fence,  # a replica that is cut off can not change the epoch
         )
+
         while self._life.error is None:
             outcome, inputs = driver.round()
             self._apply(outcome)
@@ -341,6 +368,7 @@ class ControlLoop:
         clock_s = round(time.time(), 3)
         if outcome is not None and outcome.slot == 0 and not outcome.group:
             self._trail = extended(self._trail, clock_s, step)
+
         return Inputs(
             now_ms=now_ms(),
             waiting=self._life.state is AgentState.WAITING,
@@ -383,31 +411,43 @@ class ControlLoop:
         """Pass the outcome of a round to all parts, then carry out its orders."""
         agent = self.context.agent
         workers = self.workers
-        if (notice := self._life.notice) is not None and self._reporter.is_new(notice):
-            workers.end_within((notice.at_ms + WRITE_SHARE * notice.within_ms - now_ms()) / 1000)
-            text = "%s: this agent ends within %d s, and saves what the policy says; another signal ends it at once"
-            log.warning(text, notice.reason, notice.within_ms // 1000)
+        notice = self._life.notice
+        if notice is not None and self._reporter.is_new(notice):
+            write_deadline_ms = notice.at_ms + WRITE_SHARE * notice.within_ms
+            workers.end_within((write_deadline_ms - now_ms()) / 1000)
+            log.warning(
+                "%s: this agent exits within %d s, after saving the training state if the policy asks for it; send "
+                "another signal to exit immediately",
+                notice.reason,
+                notice.within_ms // 1000,
+            )
+
         if self._vault is not None:
             self._follow_with_vault(self._vault, outcome)
         self._detectors.follow(outcome)
         self._peers.follow(agent.me, agent.cache.peers())
-        keeping = self._vault.keeping if self._vault is not None else None
-        self._reporter.report(outcome, workers, keeping, warm=self._readiness.warm_workers or 0)
+        vault_summary = self._vault.keeping if self._vault is not None else None
+        self._reporter.report(outcome, workers, vault_summary, warm=self._readiness.warm_workers or 0)
         self._readiness.follow(outcome, has_had_workers=workers.generation > 0)
+
         delivery = agent.view.get(Delivery)
-        own = workers.signalled
-        if delivery is not None and (own is None or signals.is_delivered(agent.view, own)):
-            workers.deliver_signals(
-                delivery.revision
-            )  # before they leave their pause, so that all get them at one step
-        for order in outcome.orders:
-            self._carry_out(order)
+        held_signal = workers.signalled
+        if delivery is not None and (held_signal is None or signals.is_delivered(agent.view, held_signal)):
+            # before they leave their pause, so that all get them at one step
+            workers.deliver_signals(delivery.revision)
+        for command in outcome.orders:
+            self._carry_out(command)
+
         self._watch.follow(agent)
         with self._changed:
             self.outcome = outcome
             self._changed.notify_all()
-        are_gone = outcome.order(rounds.StopWorkers) is not None and not workers.alive
-        (self._has_verdict.set if are_gone or self.ending() is not None else self._has_verdict.clear)()
+
+        workers_stopped = outcome.order(rounds.StopWorkers) is not None and not workers.alive
+        if workers_stopped or self.ending() is not None:
+            self._has_verdict.set()
+        else:
+            self._has_verdict.clear()
 
     def _carry_out(self, order: rounds.Order) -> None:
         match order:
@@ -433,12 +473,14 @@ class ControlLoop:
         freeze = outcome.order(Freeze)
         if group is None or freeze is None:  # else it reports at once for the group that takes this node
             freeze = Freeze(generation=0, lists_all=not agent.settings.config.is_large)
-        if config is not None and agent.cache.registered and (group is not None) == self.context.is_replica:
+        group_matches_mode = (group is not None) == self.context.is_replica
+        if config is not None and agent.cache.registered and group_matches_mode:
             vault.confirm(config.token, group, freeze.generation, lists_all=freeze.lists_all)
+
         if outcome.plan is not None:
             view = agent.own
-            of_plan = functools.partial(vault_plan_of, outcome.plan, outcome.slot, view)
-            self._vault_plan = view.derived(("vault", outcome.slot), of_plan)
+            build_plan = functools.partial(vault_plan_of, outcome.plan, outcome.slot, view)
+            self._vault_plan = view.derived(("vault", outcome.slot), build_plan)
             vault.follow(self._vault_plan)
 
     def _stand_down(self, silent_s: float) -> None:
@@ -449,6 +491,7 @@ class ControlLoop:
             workers.stop(at_once=True)  # a worker may still be writing a checkpoint
         if workers.stopping or not workers.alive:
             return
+
         detail = f"this host could not reach the store for {silent_s:.1f} s, so it stopped its workers"
         log.warning("%s: other nodes may replace it now", detail)
         workers.faults.add(self.context.cause("store_lost", detail))  # if none has, the group starts again
@@ -456,28 +499,44 @@ class ControlLoop:
 
     def _rescue(self, *, is_last: bool = False) -> None:
         """Have the vault write its newest steps, since the store may be gone. ``is_last``: that ends this agent."""
-        plan = self.outcome.plan if self.outcome is not None else None
-        agent = self.context.agent
-        if self._vault is None or plan is None or plan.action == "stop" or self.ending() or self._life.leave:
+        if self._vault is None or self.outcome is None:
             return
+        plan = self.outcome.plan
+        if plan is None or plan.action == "stop" or self.ending() or self._life.leave:
+            return
+
         self._detectors.judge_corruption()
-        own = [fact for fact in self.workers.facts if isinstance(fact, Evidence) and fact.reaction == "recover"]
-        limits = [e.trusted for e in (*agent.own.failures(plan.generation), *own) if e.trusted and e.trusted[0]]
-        doubts = doubts_of(plan, min(limits, default=None))
-        self._vault.rescue(plan.generation, doubts, lists_all=not agent.settings.config.is_large, is_last=is_last)
+        agent = self.context.agent
+        local_evidence = [
+            report for report in self.workers.facts if isinstance(report, Evidence) and report.reaction == "recover"
+        ]
+        all_evidence = (*agent.own.failures(plan.generation), *local_evidence)
+        trusted_keys = [evidence.trusted for evidence in all_evidence if evidence.trusted]
+        oldest_trusted = min(((step, origin) for step, origin in trusted_keys if step), default=None)
+        suspect_ranges = doubts_of(plan, oldest_trusted)
+        self._vault.rescue(
+            plan.generation, suspect_ranges, lists_all=not agent.settings.config.is_large, is_last=is_last
+        )
 
     def fail(self, error: BaseException) -> None:
         """Stop the workers and hand the error that ended a thread to the main thread, which ends the agent."""
         if isinstance(error, StoreError) and not isinstance(error, StoreLost):
-            error = StoreLost(f"the store at {self._options.endpoint} can not be used any longer: {error}")
+            error = StoreLost(f"the store at {self._options.endpoint} is no longer usable: {error}")
         if isinstance(error, StoreLost):
-            log.error("%s; the workers are stopped", error)
-            fields = {"suspects": [], "evidence": [{"reporter": self.context.me.node_id}], "detail": str(error)}
-            emit = self.context.events.emit
-            emit("fault_detected", self.workers.generation, failure_class="store_lost", verdict="attributed", **fields)
+            log.error("%s; stopping the workers", error)
+            self.context.events.emit(
+                "fault_detected",
+                self.workers.generation,
+                failure_class="store_lost",
+                verdict="attributed",
+                suspects=[],
+                evidence=[{"reporter": self.context.me.node_id}],
+                detail=str(error),
+            )
             self._rescue(is_last=self._life.notice is None)
         elif not isinstance(error, LmresError):
-            log.error("a thread of lmres failed; the workers are stopped", exc_info=error)
+            log.error("a thread of lmres failed; stopping the workers and this agent", exc_info=error)
+
         self.workers.stop()
         with self._changed:
             self._life.fail(error)
@@ -485,11 +544,11 @@ class ControlLoop:
         self._has_verdict.set()
 
     def _pulse(self) -> None:
-        beat = self.context.policy.heartbeat
+        heartbeat = self.context.policy.heartbeat
         guardian = self.context.guardian
-        while not self._is_unguarded.wait(min(beat.interval_s, beat.timeout_s / 4)):
-            if (silent_s := guardian.pulse()) is not None:
-                log.warning("this agent was frozen for %.1f s, so the guardian has killed its workers", silent_s)
+        while not self._is_unguarded.wait(min(heartbeat.interval_s, heartbeat.timeout_s / 4)):
+            if (frozen_s := guardian.pulse()) is not None:
+                log.warning("this agent was frozen for %.1f s, so its guardian process killed the workers", frozen_s)
 
 
 def run_each(*steps: Callable[[], object]) -> None:
@@ -498,4 +557,4 @@ def run_each(*steps: Callable[[], object]) -> None:
         try:
             step()
         except Exception:
-            log.exception("an error while this agent was ending; the remaining steps follow")
+            log.exception("a cleanup step failed while this agent was shutting down; continuing the shutdown")

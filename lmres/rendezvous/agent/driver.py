@@ -30,8 +30,10 @@ SHORT_TRIES = 4
 """How many tries have only ``first_request_ms``."""
 LEAVE_S = 3.0
 """How long an agent that leaves tries to report it."""
-JOIN_REQUEST_MS, JOIN_RETRY_S = 16_000, 4.0
-"""The longest request and the longest pause of an agent that joins a large run."""
+JOIN_REQUEST_MS = 16_000
+"""Maximum request timeout of an agent that joins a large run."""
+JOIN_RETRY_S = 4.0
+"""Maximum retry delay of an agent that joins a large run."""
 ASK_SHARE = 0.7
 PROBE_SHARE = 0.1
 LEAST_REQUEST_MS = 100
@@ -77,7 +79,8 @@ class LeaseFence:
         if self._sent_s is None or self._left_ms(self._sent_s) >= LEAST_REQUEST_MS:
             return
         self._is_judged = True
-        if self.is_cut_off(max(1, round(self.timeout_s * PROBE_SHARE * 1000))):
+        probe_timeout_ms = max(1, round(self.timeout_s * PROBE_SHARE * 1000))
+        if self.is_cut_off(probe_timeout_ms):
             self.on_end(time.monotonic() - self._sent_s)
 
     def _left_ms(self, sent_s: float) -> int:
@@ -108,8 +111,8 @@ class Driver:
     def round(self) -> tuple[Outcome, Inputs]:
         """Run one complete round, and return its outcome and its inputs. Raises StoreLost."""
         failing_since = math.inf
-        refused_since = failing_since
-        leaving_since = failing_since
+        refused_since = math.inf
+        leaving_since = math.inf
         failures = 0
         while True:
             inputs = self.inputs()
@@ -118,34 +121,49 @@ class Driver:
             except StoreUnavailable as error:
                 if self.lease is not None:
                     self.lease.check()
-                now = time.monotonic()
+
+                now_s = time.monotonic()
                 # Not since the round began: this agent may have been suspended in a request.
-                failing_since = min(failing_since, now)
+                failing_since = min(failing_since, now_s)
                 if isinstance(error, StoreRefused):
-                    refused_since = min(refused_since, now)
+                    refused_since = min(refused_since, now_s)
                 else:
                     refused_since = math.inf
-                if inputs.leave is not None or (inputs.notice is not None and inputs.notice.is_over(inputs.now_ms)):
-                    leaving_since = min(leaving_since, now)
-                if inputs.notice is not None and now >= failing_since + LEAVE_S:
+                grace_expired = inputs.notice is not None and inputs.notice.is_over(inputs.now_ms)
+                if inputs.leave is not None or grace_expired:
+                    leaving_since = min(leaving_since, now_s)
+
+                if inputs.notice is not None and now_s >= failing_since + LEAVE_S:
                     self.on_no_time()
-                if now >= min(failing_since + self.read_timeout_s, refused_since + REFUSED_S, leaving_since + LEAVE_S):
-                    message = f"the store at {self.endpoint} was unreachable for {now - failing_since:.0f} s: {error}"
+                deadline_s = min(
+                    failing_since + self.read_timeout_s, refused_since + REFUSED_S, leaving_since + LEAVE_S
+                )
+                if now_s >= deadline_s:
+                    message = f"the store at {self.endpoint} was unreachable for {now_s - failing_since:.0f} s: {error}"
                     raise StoreLost(message) from error
+
                 if not failures:
-                    text = "the store does not answer (%s); trying again for up to %.0f s"
-                    log.warning(text, error, self.read_timeout_s)
-                if self._joins_large_run(inputs):
-                    longest_s = JOIN_RETRY_S
-                else:
-                    longest_s = min(0.5, self.heartbeat_interval_s)
-                pause_s = random.uniform(0, min(longest_s, FIRST_RETRY_S * 2 ** min(failures, 10)))
-                self.sleep(pause_s if self.lease is None else self.lease.limited(round(pause_s * 1000)) / 1000)
+                    log.warning(
+                        "the store is not responding (%s); retrying for up to %.0f s", error, self.read_timeout_s
+                    )
+                self.sleep(self._retry_delay_s(inputs, failures))
                 failures += 1
             else:
                 if failures:
-                    log.warning("the store answers again after %.1f s", time.monotonic() - failing_since)
+                    log.warning("the store is responding again after %.1f s", time.monotonic() - failing_since)
                 return outcome, inputs
+
+    def _retry_delay_s(self, inputs: Inputs, failures: int) -> float:
+        """Return an exponential backoff with jitter, capped so that the lease is checked before it expires."""
+        if self._joins_large_run(inputs):
+            max_delay_s = JOIN_RETRY_S
+        else:
+            max_delay_s = min(0.5, self.heartbeat_interval_s)
+        backoff_s = FIRST_RETRY_S * 2 ** min(failures, 10)
+        delay_s = random.uniform(0, min(max_delay_s, backoff_s))
+        if self.lease is None:
+            return delay_s
+        return self.lease.limited(round(delay_s * 1000)) / 1000
 
     def _joins_large_run(self, inputs: Inputs) -> bool:
         is_idle = not inputs.workers_alive and inputs.leave is None and inputs.notice is None
@@ -163,21 +181,21 @@ class Driver:
         return self.lease.limited(limit_ms)
 
     def _attempt(self, inputs: Inputs, failures: int) -> Outcome:
-        steps = self.agent.round(inputs)
+        requests = self.agent.round(inputs)
         lease = self.lease
         try:
-            txn = next(steps)
+            txn = next(requests)
             sent_s = time.monotonic()
             while True:
                 result = self.store.transact(txn, timeout_ms=self._limit_ms(inputs, failures))
                 if lease is not None:
                     lease.renewed(sent_s)  # the first request of a round is the heartbeat
-                txn = steps.send(result)
+                txn = requests.send(result)
         except StopIteration as stop:
             outcome: Outcome = stop.value
             return outcome
         finally:
-            steps.close()
+            requests.close()
 
 
 class StoreWatch:
@@ -198,8 +216,9 @@ class StoreWatch:
         self._read = threading.Condition()
         self._revision = 0
         self._members = 0
-        self._decides: bool | None = None if agent.settings.config.is_large else True
-        """None until the first round has shown the part of this agent in a large run."""
+        self._decides = not agent.settings.config.is_large
+        self._knows_role = not agent.settings.config.is_large
+        """In a large run, only the first control cycle shows whether this agent is a decider."""
         self._is_over = False
 
     def follow(self, agent: Agent) -> None:
@@ -207,7 +226,9 @@ class StoreWatch:
         with self._read:
             is_decider = agent.cache.decider_index() is not None
             self._decides = (is_decider and agent.cache.registered) or not agent.settings.config.is_large
-            self._members, self._revision = len(agent.view.live_members()), agent.view.revision
+            self._knows_role = True
+            self._members = len(agent.view.live_members())
+            self._revision = agent.view.revision
             self._read.notify_all()
 
     def stop(self) -> None:
@@ -219,11 +240,14 @@ class StoreWatch:
 
     def run(self) -> None:
         with self._read:
-            self._read.wait_for(lambda: self._is_over or self._decides is not None)
+            self._read.wait_for(lambda: self._is_over or self._knows_role)
+
         while not self._is_over:
             # Registrations and evidence wake only the agents that decide. The others read them with their next
             # heartbeat. So does an agent that joins a large run, or etcd would send each registration to each of them.
-            prefixes = (self._keys.ctl, self._keys.reg, self._keys.reports) if self._decides else (self._keys.ctl,)
+            prefixes: tuple[str, ...] = (self._keys.ctl,)
+            if self._decides:
+                prefixes += (self._keys.reg, self._keys.reports)
             revision = self._revision
             try:
                 changed = self._store.wait(prefixes, after_revision=revision, timeout_ms=WATCH_MS)

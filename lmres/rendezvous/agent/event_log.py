@@ -65,7 +65,7 @@ class EventLog:
         except queue.Full:
             if not self._full:
                 self._full = True
-                log.warning("events are lost, because writing them takes too long; training continues")
+                log.warning("dropping events because the event log cannot be written fast enough; training continues")
 
     def close(self) -> None:
         """Write the queued events, within a limited time."""
@@ -78,7 +78,9 @@ class EventLog:
             try:
                 self._append(json.dumps(record, default=str) + "\n")
             except (ValueError, TypeError) as error:
-                log.warning("event %s can not be written: %s", record.get("event"), error)
+                log.warning(
+                    "failed to serialize event %s for the event log: %s; skipping it", record.get("event"), error
+                )
             self._send_to_torch(record)
 
     def _append(self, line: str) -> None:
@@ -94,14 +96,20 @@ class EventLog:
             self._failed = False
         except OSError as error:
             if not self._failed:
-                log.warning("an event can not be written to %s: %s; training continues", self._path, error)
+                log.warning("failed to write an event to %s: %s; training continues", self._path, error)
             self._failed = True
 
     def _send_to_torch(self, record: dict[str, object]) -> None:
         name = f"lmres.{record['event']}"
         try:
-            metadata = {k: v if isinstance(v, (str, int, float, bool)) else json.dumps(v) for k, v in record.items()}
+            metadata = {key: _to_metadata_value(value) for key, value in record.items()}
             event = torch_events.Event(name=name, source=torch_events.EventSource.AGENT, metadata=metadata)
             torch_events.record(event, self._destination)
         except Exception:  # the handler may belong to the site; its errors must not end the run
             log.warning("torch's event handler %r failed for %s", self._destination, name, exc_info=True)
+
+
+def _to_metadata_value(value: object) -> str | int | float | bool:
+    if isinstance(value, (str, int, float, bool)):
+        return value
+    return json.dumps(value)

@@ -43,7 +43,7 @@ log = logging.getLogger("lmres")
 
 MAX_ALIKE = 16
 """Limit of evidence of one kind about one worker in a generation; more is dropped."""
-HIDDEN_SIGNAL = "killed by a signal (a wrapper hides which)"
+HIDDEN_SIGNAL = "killed by a signal (the wrapper process does not report which one)"
 LAST_STEP_MS = 10_000
 SUSPECT_STEPS = 10
 """If parameters become NaN or infinite within this many steps after a restore, the restored state is blamed."""
@@ -92,7 +92,8 @@ class NodeFaults:
 
     def begin(self, generation: int, restored: Key | None, origin: int) -> None:
         """Note that new workers start, as in ``WorkerGroup.begin``."""
-        self._first_began_ms = self._first_began_ms or now_ms()
+        if not self._first_began_ms:
+            self._first_began_ms = now_ms()
         self._oom.renew()
         with self._lock:
             self._generation = generation
@@ -108,7 +109,10 @@ class NodeFaults:
     def facts(self) -> tuple[object, ...]:
         """Records for the other agents. Banned states come first, so that no plan restores a state that caused a
         failure."""
-        return (*self.banned, *filter(self._is_due, self.evidence), *filter(None, [self._output]))
+        records: list[object] = [*self.banned, *filter(self._is_due, self.evidence)]
+        if self._output is not None:
+            records.append(self._output)
+        return tuple(records)
 
     def note_safe(self, step: int) -> None:
         """Note that all ranks have captured this step, at which their loop has ended."""
@@ -119,30 +123,39 @@ class NodeFaults:
         """A failure after the loop waits until the last step is safe. Its report would freeze the vaults of ranks that
         are still capturing that step."""
         cause = evidence.cause
-        safe = max(self._safe_step, self._restored.step if self._restored is not None else 0)
-        return not cause.after_loop or (cause.step or 0) <= safe or now_ms() - evidence.at_ms > LAST_STEP_MS
+        if not cause.after_loop:
+            return True
+        safe_step = self._safe_step
+        if self._restored is not None:
+            safe_step = max(safe_step, self._restored.step)
+        is_step_safe = (cause.step or 0) <= safe_step
+        return is_step_safe or now_ms() - evidence.at_ms > LAST_STEP_MS
 
     def why_killed(self, pid: int) -> str:
         """Return the evidence that the kernel killed a process of this agent to free memory, or an empty string."""
-        why = self._oom.cause(pid)
-        if not why:
+        reason = self._oom.cause(pid)
+        if not reason:
             return ""
-        held = self.own_memory()  # before the vault is told to give some back
+        memory_usage = self.own_memory()  # before the vault is told to give some back
         self._on_out_of_memory()
-        return f"{why}{OWN_MEMORY}{held})"
+        return f"{reason}{OWN_MEMORY}{memory_usage})"
 
     def own_memory(self) -> str:
         """Return how much memory the processes of lmres hold on this host, in words."""
         pids = self._own_processes()
-        sizes = {name: anonymous_bytes(pid) if pid is not None else 0 for name, pid in pids.items()}
-        if (vault := pids.get("vault")) is not None:
-            sizes["vault"] += segment_bytes(vault)
-        parts = ", ".join(f"{name} {size / 1e6:.0f} MB" for name, size in sizes.items())
-        return f"{sum(sizes.values()) / 1e6:.0f} MB: {parts}"
+        sizes = dict.fromkeys(pids, 0)
+        for name, pid in pids.items():
+            if pid is not None:
+                sizes[name] = anonymous_bytes(pid)
+        if (vault_pid := pids.get("vault")) is not None:
+            sizes["vault"] += segment_bytes(vault_pid)
+        breakdown = ", ".join(f"{name} {size / 1e6:.0f} MB" for name, size in sizes.items())
+        return f"{sum(sizes.values()) / 1e6:.0f} MB: {breakdown}"
 
     def note_cold_start(self) -> int:
         """Return how long the first workers have taken until their first step or fault, which is now at the latest."""
-        self._cold_start_ms = self._cold_start_ms or now_ms() - self._first_began_ms
+        if not self._cold_start_ms:
+            self._cold_start_ms = now_ms() - self._first_began_ms
         return self._cold_start_ms
 
     def add(
@@ -165,28 +178,42 @@ class NodeFaults:
             fit: False if this node can not continue at all.
             charge: says what follows from the cause, if its class does not.
         """
+        if generation is None:
+            generation = self._generation
+        if at_ms is None:
+            at_ms = now_ms()
         me = self._context.me
         evidence = Evidence(
-            generation=self._generation if generation is None else generation,
+            generation=generation,
             reporter=me.node_id,
             incarnation=me.incarnation,
             weight=weight,
             fit=fit,
             cause=cause,
             boot_id=me.boot_id,
-            at_ms=now_ms() if at_ms is None else at_ms,
+            at_ms=at_ms,
         )
         if charge is not None:
-            evidence = replace(evidence, reaction=charge.reaction, evict=charge.evict)
-            evidence = replace(evidence, trusted=charge.trusted, attributed=charge.attributed)
+            evidence = replace(
+                evidence,
+                reaction=charge.reaction,
+                evict=charge.evict,
+                trusted=charge.trusted,
+                attributed=charge.attributed,
+            )
+
         kind = _kind(evidence)
         with self._lock:
-            if sum(_kind(each) == kind for each in self.evidence) < MAX_ALIKE:
+            similar = [earlier for earlier in self.evidence if _kind(earlier) == kind]
+            if len(similar) < MAX_ALIKE:
                 self.evidence = (*self.evidence, replace(evidence, number=len(self.evidence)))
             elif kind not in self._muted:
                 self._muted.add(kind)
-                text = "reported %d times in this generation, further reports are dropped: %s"
-                log.warning(text, MAX_ALIKE, cause.headline())
+                log.warning(
+                    "this fault was reported %d times in this generation, further reports are dropped: %s",
+                    MAX_ALIKE,
+                    cause.headline(),
+                )
         self._context.poke()
 
     def crashed(self, worker: WorkerProcess, crash: Crashed) -> None:
@@ -194,14 +221,17 @@ class NodeFaults:
         if self._restored is not None and self._should_run(worker) and crash.type == "lmres.errors.StateError":
             reason = f"it could not be restored completely: {crash.message[:500]}"
             self._ban([self._restored], reason, logging.DEBUG)  # the fault and the next plan say so
+
         type_name = crash.type.removeprefix("builtins.")[:300]
-        text = crash.message[:4000]
+        message = crash.message[:4000]
         lines = tuple(line[:MAX_CHARS] for line in crash.last_lines[-MAX_LINES:])
-        loader = killed_loader(text)
-        why = self.why_killed(loader) if loader is not None else ""
-        finding = classify_exception(type_name=type_name, message=text, out_of_memory=why)
-        info = ExceptionInfo(type_name=type_name, message=text, last_lines=lines)
-        self._add_fault(worker, finding, 1, crash.monotonic_ms, info)
+        loader_pid = killed_loader(message)
+        oom_reason = ""
+        if loader_pid is not None:
+            oom_reason = self.why_killed(loader_pid)
+        finding = classify_exception(type_name=type_name, message=message, out_of_memory=oom_reason)
+        exception = ExceptionInfo(type_name=type_name, message=message, last_lines=lines)
+        self._add_fault(worker, finding, status=1, at_ms=crash.monotonic_ms, exception=exception)
 
     def expect_step_after(self, error: ExceptionInfo | None) -> None:
         """Name an error of the program that the next workers overcome only if they train, or None.
@@ -215,8 +245,8 @@ class NodeFaults:
         return self._has_skipped_loop(worker) or self._has_skipped_error(worker)
 
     def _has_skipped_loop(self, worker: WorkerProcess) -> bool:
-        was_to_continue = self._restored is not None and worker.place.generation > 1 and not self._context.is_replica
-        return was_to_continue and not (worker.reported.seeks or worker.reported.stepped)
+        should_resume = self._restored is not None and worker.place.generation > 1 and not self._context.is_replica
+        return should_resume and not (worker.reported.seeks or worker.reported.stepped)
 
     def _has_skipped_error(self, worker: WorkerProcess) -> bool:
         return self._unresolved_error is not None and not (worker.reported.stepped or worker.has_left_loop)
@@ -225,43 +255,47 @@ class NodeFaults:
         error = self._unresolved_error
         is_after_loop = True
         if error is None or self._has_skipped_loop(worker):
-            text = "the restarted program has exited with 0 before its training loop, perhaps because its outputs exist"
-            error = ExceptionInfo(type_name="SystemExit", message=text, last_lines=())
+            message = "the restarted program exited with 0 before its training loop, perhaps because its outputs exist"
+            error = ExceptionInfo(type_name="SystemExit", message=message, last_lines=())
             is_after_loop = False
         else:
-            log.warning("rank %d has ended without a step, so its earlier error still stands", worker.place.rank)
+            log.warning(
+                "rank %d exited after the restart without training a step; its earlier error still counts as a failure",
+                worker.place.rank,
+            )
         finding = classify_exception(type_name=error.type_name, message=error.message)
-        self._add_fault(worker, finding, 1, at_ms, error, is_after_loop=is_after_loop)
+        self._add_fault(worker, finding, status=1, at_ms=at_ms, exception=error, is_after_loop=is_after_loop)
 
     def exited(self, worker: WorkerProcess, status: int, at_ms: int) -> None:
         """Report the exit of a worker, unless it is a success or its fault is known already."""
-        if status == 0 and not (worker.reported.failed or worker.reported.signal) and self.has_skipped_training(worker):
-            self._report_skipped_training(worker, at_ms)
+        if worker.reported.failed:
             return
-        if worker.reported.failed or (status == 0 and not worker.reported.signal):
+        if status == 0 and not worker.reported.signal:
+            if self.has_skipped_training(worker):
+                self._report_skipped_training(worker, at_ms)
             return
-        info = None
+
+        exception = None
         message = ""
-        failed = worker.failed_process()
-        is_signal_hidden = failed is not None and failed.is_signal_hidden
+        failed_process = worker.failed_process()
+        is_signal_hidden = failed_process is not None and failed_process.is_signal_hidden
         if status in (-signal.SIGABRT, 128 + signal.SIGABRT) or is_signal_hidden:  # a GPU or NCCL may have aborted it
-            words = worker.last_words.read() if worker.last_words is not None else ""
-            message = (abort_message(words) or abort_message(last_text(worker.logs)))[:4000]
+            message = _read_abort_message(worker)[:4000]
+
         if status == 0:
-            detail = f"{worker.reported.signal} has interrupted the training (exit code 0)"
+            detail = f"{worker.reported.signal} interrupted the training (exit code 0)"
             finding = FaultFinding(failure_class="process_crash", weight="primary", detail=detail)
         elif message:
-            info = ExceptionInfo(type_name=ABORT_TYPE, message=message, last_lines=last_lines(worker.logs))
+            exception = ExceptionInfo(type_name=ABORT_TYPE, message=message, last_lines=last_lines(worker.logs))
             finding = classify_exception(type_name=ABORT_TYPE, message=message)
         else:
+            oom_reason = ""
             if may_be_out_of_memory(status):
-                why = self.why_killed(worker.training_pid)
-            else:
-                why = ""
-            finding = classify_exit(status, out_of_memory=why)
-            if not why and is_signal_hidden:
+                oom_reason = self.why_killed(worker.training_pid)
+            finding = classify_exit(status, out_of_memory=oom_reason)
+            if not oom_reason and is_signal_hidden:
                 finding = replace(finding, weight="ambiguous", detail=HIDDEN_SIGNAL)  # it may be the abort of a victim
-        self._add_fault(worker, finding, status, at_ms, info)
+        self._add_fault(worker, finding, status, at_ms, exception)
 
     def _add_fault(
         self,
@@ -275,18 +309,10 @@ class NodeFaults:
     ) -> None:
         if not self._should_run(worker):
             return
-        # Only a watched worker marks its first forward.
-        if self._context.policy.detection.enabled:
-            page = worker.progress.look(worker.training_pid)
-        else:
-            page = None
-        lacks_state = exception is not None and exception.type_name in STATE_TYPES  # also after a forward of the set-up
-        has_begun = worker.reported.seeks or worker.reported.stepped
-        is_in_set_up = page is not None and not (has_begun or (page.in_loop and not lacks_state))
+
+        is_in_setup = self._failed_in_setup(worker, exception)
         cause = replace(
             self._context.cause(finding.failure_class, finding.detail),
-            rank=worker.place.rank if finding.blames else None,
-            local_rank=worker.place.local_rank if finding.blames else None,
             pid=worker.training_pid,
             exit_status=status,
             exception=exception,
@@ -294,49 +320,71 @@ class NodeFaults:
             step=worker.progress.step if worker.reported.attached else None,
             detect_ms=max(0, now_ms() - at_ms),
             on_way_back=self._restored is not None and not worker.reported.stepped,
-            in_set_up=status > 0 and is_in_set_up and not is_after_loop,
+            in_set_up=status > 0 and is_in_setup and not is_after_loop,
             after_loop=worker.has_left_loop or is_after_loop,
             cold_start_ms=self.note_cold_start(),
         )
+        if finding.blames:
+            cause = replace(cause, rank=worker.place.rank, local_rank=worker.place.local_rank)
         self.add(self._memory.explained(worker, cause), at_ms, weight=finding.weight)
+
+    def _failed_in_setup(self, worker: WorkerProcess, exception: ExceptionInfo | None) -> bool:
+        # Only a watched worker marks its first forward.
+        if not self._context.policy.detection.enabled:
+            return False
+        page = worker.progress.look(worker.training_pid)
+        if page is None or worker.reported.seeks or worker.reported.stepped:
+            return False
+        lacks_state = exception is not None and exception.type_name in STATE_TYPES  # also after a forward of the set-up
+        return lacks_state or not page.in_loop
 
     def differs(self, worker: WorkerProcess, found: Difference, group: tuple[WorkerProcess, ...]) -> None:
         """Report that a worker has found a difference between replicas. ``group``: all workers of this node."""
-        place = worker.place
+        identity = worker.place
         me = self._context.me
         try:
-            charge = charge_of_replica(found, me, rank=place.rank, local_rank=place.local_rank, pid=worker.training_pid)
+            charge = charge_of_replica(
+                found, me, rank=identity.rank, local_rank=identity.local_rank, pid=worker.training_pid
+            )
         except ValueError as error:
-            log.warning("rank %d has reported a difference that cannot be read: %s", place.rank, error)
+            log.warning(
+                "ignoring a malformed report from rank %d about a mismatch between replicas: %s", identity.rank, error
+            )
             return
         if found.leaves:
             worker.reported.note_fault()
-            for each in group:
-                each.reported.note_left_out()
-        self.add(charge.cause, generation=place.generation, charge=charge)
+            for local_worker in group:
+                local_worker.reported.note_left_out()
+        self.add(charge.cause, generation=identity.generation, charge=charge)
 
     def bad_numbers(self, worker: WorkerProcess, found: BadNumbers) -> None:
         """Report a trouble, once for all workers here. It names a node if it began only on that node's ranks."""
-        trouble = found.trouble
+        fault = found.trouble
         generation = worker.place.generation
-        size = self._context.local_world_size
+        local_world_size = self._context.local_world_size
         if found.waits:
             worker.reported.note_fault()
-            if any(e.cause.trouble and (e.generation, e.reaction) == (generation, "recover") for e in self.evidence):
-                return
+            for evidence in self.evidence:
+                if evidence.cause.trouble and evidence.generation == generation and evidence.reaction == "recover":
+                    return
+
         view = self._context.agent.view
         plan = view.get(Plan, generation)
-        slots = {rank // size for rank in found.ranks}
+        slots = {rank // local_world_size for rank in found.ranks}
         cause = replace(self._context.cause("bad_numbers", found.detail), node_id="", incarnation="")
         if plan is not None and len(slots) == 1 and min(slots) < len(plan.active):
             rank = min(found.ranks)
-            cause = view.cause(plan.active[min(slots)], "bad_numbers", found.detail, rank=rank, local_rank=rank % size)
-        cause = replace(cause, step=trouble.step, trouble=trouble)
-        if found.waits and trouble.kind == "spike":
-            trusted = (trouble.since, self._origin)
-        else:
-            trusted = None
-        reaction: Literal["recover", "report"] = "recover" if found.waits else "report"
+            cause = view.cause(
+                plan.active[min(slots)], "bad_numbers", found.detail, rank=rank, local_rank=rank % local_world_size
+            )
+        cause = replace(cause, step=fault.step, trouble=fault)
+
+        reaction: Literal["recover", "report"] = "report"
+        trusted = None
+        if found.waits:
+            reaction = "recover"
+            if fault.kind == "spike":
+                trusted = (fault.since, self._origin)
         charge = Charge(cause=cause, reaction=reaction, attributed=cause.rank is not None, trusted=trusted)
         self.add(cause, generation=generation, charge=charge)
 
@@ -344,17 +392,25 @@ class NodeFaults:
         """Ban the restored state, which is the likely cause, and the snapshots since, which derive from it."""
         restored = self._restored
         if restored is not None and 0 < step - restored.step <= SUSPECT_STEPS:
-            since = [Key(each, self._origin) for each in range(restored.step + 1, step + 1)]
+            derived_keys = [Key(later_step, self._origin) for later_step in range(restored.step + 1, step + 1)]
             reason = f"parameters of rank {worker.place.rank} were not finite at step {step}, soon after a restore"
-            self._ban([restored, *since], reason, logging.WARNING)
+            self._ban([restored, *derived_keys], reason, logging.WARNING)
 
     def _ban(self, keys: list[Key], reason: str, level: int) -> None:
-        known = {(each.step, each.origin) for each in self.banned}
-        new = [Banned(step=step, origin=origin, reason=reason) for step, origin in keys if (step, origin) not in known]
-        if new:
-            self.banned = (*self.banned, *new)
-            text = "the state of step %d and later states derived from it will not be restored again: %s"
-            log.log(level, text, keys[0].step, reason)
+        banned_keys = {(ban.step, ban.origin) for ban in self.banned}
+        new_bans = [
+            Banned(step=step, origin=origin, reason=reason)
+            for step, origin in keys
+            if (step, origin) not in banned_keys
+        ]
+        if new_bans:
+            self.banned = (*self.banned, *new_bans)
+            log.log(
+                level,
+                "the state of step %d and later states derived from it will not be restored again: %s",
+                keys[0].step,
+                reason,
+            )
             self._context.poke()
 
     def keep_output(self, worker: WorkerProcess) -> None:
@@ -374,6 +430,15 @@ class NodeFaults:
             )
             self._context.events.emit("last_output", generation, rank=0, lines=lines)
             self._context.poke()
+
+
+def _read_abort_message(worker: WorkerProcess) -> str:
+    """Return the message with which a worker aborted, from its abort buffer or else from its log."""
+    if worker.last_words is not None:
+        message = abort_message(worker.last_words.read())
+        if message:
+            return message
+    return abort_message(last_text(worker.logs))
 
 
 def _kind(evidence: Evidence) -> object:
@@ -408,29 +473,30 @@ class MemoryWatch:
         """Return the cause with the growth of the worker's memory, if there was one and it can explain the failure."""
         with self._lock:
             history = self._histories.get(worker)
-            if history is not None and _may_lack_memory(cause):
-                growth = history.growth()
-            else:
-                growth = ""
+            if history is None or not _may_lack_memory(cause):
+                return cause
+            growth = history.growth()
         if growth:
             return replace(cause, detail=f"its memory {growth}; {cause.detail}", has_leaked=True)
         return cause
 
     def run(self) -> None:
-        began_s = time.monotonic()
+        start_s = time.monotonic()
         while not self._is_closed:
             self._sample([worker for worker in self._workers() if worker.reported.stepped])
-            if self._wake.wait(min(max(_SHORTEST_S, (time.monotonic() - began_s) / _SAMPLES_PER_AGE), _LONGEST_S)):
+            age_s = time.monotonic() - start_s
+            interval_s = min(max(_SHORTEST_S, age_s / _SAMPLES_PER_AGE), _LONGEST_S)
+            if self._wake.wait(interval_s):
                 self._wake.clear()
-                began_s = time.monotonic()
+                start_s = time.monotonic()
 
     def _sample(self, workers: Sequence[WorkerProcess]) -> None:
         table = scan(self._table) if workers else {}
         self._table = table
-        found = {worker: (worker.progress.step, _sizes(table, worker.training_pid)) for worker in workers}
+        samples = {worker: (worker.progress.step, _sizes(table, worker.training_pid)) for worker in workers}
         with self._lock:
             self._histories = {worker: self._histories.get(worker) or MemoryHistory() for worker in workers}
-            for worker, (step, sizes) in found.items():
+            for worker, (step, sizes) in samples.items():
                 self._histories[worker].add(step, sizes)
 
 
@@ -443,8 +509,11 @@ def _may_lack_memory(cause: Cause) -> bool:
 
 def _sizes(table: dict[int, Process], root: int) -> dict[Hashable, int]:
     """Return the bytes of this process and of each one below it. A process that is ending has none, and is left out."""
-    family = with_descendants({root}, table)
-    return {(pid, table[pid].started): size for pid in family if (size := _private_bytes(pid))}
+    sizes: dict[Hashable, int] = {}
+    for pid in with_descendants({root}, table):
+        if size := _private_bytes(pid):
+            sizes[pid, table[pid].started] = size
+    return sizes
 
 
 def _private_bytes(pid: int) -> int:

@@ -62,16 +62,16 @@ class LaunchCheck:
     ) -> None:
         self._store = store
         self._arguments = arguments
-        digests = tuple(_digest(word, 4) for word in arguments)
-        compared = LaunchChoice(
+        digests = tuple(_digest(argument, 4) for argument in arguments)
+        common_choice = LaunchChoice(
             run_id=options.run_id,
             nodes=f"{options.min_nodes}:{options.max_nodes}",
             workers=workers,
             arguments=digests if options.same_command else (),
         )
-        self._mine = replace(compared, node_id=node_id, arguments=digests)
+        self._mine = replace(common_choice, node_id=node_id, arguments=digests)
         self._folder = f"{ROOT}/~launch-{_digest(options.launch_group or '', 16)}/posted/"
-        self._key = self._folder + _digest(encode(compared), 16)
+        self._key = self._folder + _digest(encode(common_choice), 16)
         self._revision = 0
         self._polled_s = 0.0
 
@@ -80,14 +80,14 @@ class LaunchCheck:
         try:
             result = self._publish()
             self._revision = result.revision
-            earlier = [choice for choice in self._others(result) if self._is_running(choice, since_revision=0)]
-            if earlier:
+            earlier_choices = [choice for choice in self._others(result) if self._is_running(choice, since_revision=0)]
+            if earlier_choices:
                 time.sleep(4 * heartbeat_interval_s)
-            for choice in earlier:
+            for choice in earlier_choices:
                 if self._is_running(choice, since_revision=self._revision):
                     self._refuse(choice)
         except StoreError as error:
-            log.warning("the launch cannot be compared with that of the other hosts: %s", error)
+            log.warning("failed to compare this host's launch with the other hosts: %s; continuing anyway", error)
 
     def poll(self) -> None:
         """Raise ConfigError if another host has published a different choice since ``begin``."""
@@ -145,23 +145,25 @@ class LaunchCheck:
         raise ConfigError(plain_text(self._difference(theirs)))
 
     def _difference(self, theirs: LaunchChoice) -> str:
-        mine = self._mine
-        if (mine.nodes, mine.workers) != (theirs.nodes, theirs.workers):
+        local = self._mine
+        if (local.nodes, local.workers) != (theirs.nodes, theirs.workers):
             return (
-                f"this host has --nnodes={mine.nodes} --nproc-per-node={mine.workers}, but {theirs.node_id} has "
+                f"this host has --nnodes={local.nodes} --nproc-per-node={local.workers}, but {theirs.node_id} has "
                 f"--nnodes={theirs.nodes} --nproc-per-node={theirs.workers}. Give all hosts the same values, and the "
                 "same --standbys"
             )
-        findings = []
-        if mine.run_id != theirs.run_id:
-            findings.append(f"this host has the run id {mine.run_id!r}, but {theirs.node_id} has {theirs.run_id!r}")
-        words = zip(self._arguments, mine.arguments, strict=True)
-        only_here = [word for word, digest in words if digest not in theirs.arguments]
-        if only_here:
-            findings.append(f"the argument {only_here[0]!r:.100} is not in the command of {theirs.node_id}")
-        elif mine.arguments != theirs.arguments:
-            findings.append(f"the command of {theirs.node_id} has other arguments")
+
+        differences = []
+        if local.run_id != theirs.run_id:
+            differences.append(f"this host has the run id {local.run_id!r}, but {theirs.node_id} has {theirs.run_id!r}")
+        with_digests = zip(self._arguments, local.arguments, strict=True)
+        local_only = [argument for argument, digest in with_digests if digest not in theirs.arguments]
+        if local_only:
+            differences.append(f"the argument {local_only[0]!r:.100} is not in the command of {theirs.node_id}")
+        elif local.arguments != theirs.arguments:
+            differences.append(f"the command of {theirs.node_id} has different arguments")
         return (
-            f"the hosts do not agree on one training: {'; '.join(findings)}. If they belong together, give lmres run "
-            "the same --id on all hosts. If not, give each training its own port, or --nnodes=1 (PET_NNODES=1)"
+            f"the hosts launched different runs on the same endpoint: {'; '.join(differences)}. If they should train "
+            "together, give lmres run the same --id on all hosts. Otherwise give each run its own port, or --nnodes=1 "
+            "(PET_NNODES=1)"
         )

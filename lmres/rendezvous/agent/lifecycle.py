@@ -68,8 +68,9 @@ class Lifecycle:
         if self.state is AgentState.CONNECTING:
             return False
         notice = heard(self.notice, name, now_ms(), self._leave_within_ms)
-        self.notice = notice or self.notice
-        if notice is None and self.leave is None:
+        if notice is not None:
+            self.notice = notice
+        elif self.leave is None:
             self.leave = Leave(reason=f"{name} received again", planned=True)
         self.poke()
         return notice is not None
@@ -77,14 +78,18 @@ class Lifecycle:
     def close(self, torch_state: str, *, is_run_over: bool) -> None:
         """Let the next round leave the run."""
         if self.leave is None:
-            notice = self.notice.reason if self.notice is not None else ""
-            reason = notice or ("the run is over" if is_run_over else f"the agent ended ({torch_state})")
-            self.leave = Leave(reason=reason, planned=is_run_over or bool(notice))
+            if self.notice is not None and self.notice.reason:
+                self.leave = Leave(reason=self.notice.reason, planned=True)
+            elif is_run_over:
+                self.leave = Leave(reason="the run is over", planned=True)
+            else:
+                self.leave = Leave(reason=f"the agent exited ({torch_state})", planned=False)
         self.state = AgentState.CLOSING
         self.poke()
 
     def fail(self, error: BaseException) -> None:
-        self.error = self.error or error
+        if self.error is None:
+            self.error = error
 
     def end_by_error(self) -> End | None:
         """Return how an error ends this agent; None if there is none."""
@@ -94,5 +99,5 @@ class Lifecycle:
             return End(exit_code=int(ExitCode.TRAINING_FAILED), reason=f"{self.notice.reason}; {self.error}")
         if isinstance(self.error, LmresError):
             return End(exit_code=int(self.error.exit_code), reason=str(self.error))
-        reason = f"a thread of lmres failed and this agent can not continue: {self.error!r}; submit the job again"
+        reason = f"a thread of lmres failed and this agent cannot continue: {self.error!r}; submit the job again"
         return End(exit_code=int(ExitCode.INFRASTRUCTURE_LOST), reason=reason)

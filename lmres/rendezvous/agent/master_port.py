@@ -24,19 +24,21 @@ class MasterPort:
         no free port."""
         self.free()
         family = socket.AF_INET6 if ":" in address else socket.AF_INET
-        taken = socket.socket(family, socket.SOCK_STREAM)
+        sock = socket.socket(family, socket.SOCK_STREAM)
         try:
-            bind_free(taken, "", self._ports)
+            bind_free(sock, "", self._ports)
         except OSError as error:
-            taken.close()
+            sock.close()
             if self._ports == ANY or error.errno != errno.EADDRINUSE:
                 raise
             raise ConfigError(
-                f"{error.strerror}: give a larger range, with four ports for each agent of this host"
+                f"{error.strerror}; use a larger range, with four ports for each agent on this host"
             ) from error
-        self._socket, self.number = taken, taken.getsockname()[1]
+        _, port, *_ = sock.getsockname()
+        self._socket = sock
+        self.number = port
 
     def free(self) -> None:
-        taken, self._socket = self._socket, None
-        if taken is not None:
-            taken.close()
+        sock, self._socket = self._socket, None
+        if sock is not None:
+            sock.close()

@@ -15,7 +15,7 @@ from torch.distributed.elastic.rendezvous import RendezvousInfo, RendezvousStore
 from lmres.errors import ConfigError, ExitCode
 from lmres.link.environment import COMMAND_PORT_VARIABLE
 from lmres.policy.schema import Policy
-from lmres.rendezvous.agent.connect import connect, new_incarnation
+from lmres.rendezvous.agent.connect import StoreConnection, connect, new_incarnation
 from lmres.rendezvous.agent.context import Extensions, MetricsSink
 from lmres.rendezvous.agent.control_loop import AT_EXIT, ControlLoop, run_each
 from lmres.rendezvous.agent.event_log import EventLog
@@ -51,13 +51,18 @@ class AgentNode:
         self.options = options
         self.policy = options.applied_to(policy)
         self.node_id = options.node_id or default_node_id()
-        folder = options.state_dir or default_state_dir(run_id=options.run_id, node_id=self.node_id)
-        self._folder = StateDir(Path(folder))
+        state_dir = options.state_dir or default_state_dir(run_id=options.run_id, node_id=self.node_id)
+        self._folder = StateDir(Path(state_dir))
         self.state_dir = self._folder.path
-        context = options.restart_context_path
-        self.context_path = Path(context) if context is not None else self.state_dir / "restart_context.json"
-        path = self.state_dir / "events.jsonl"
-        self.events = EventLog(path, run_id=options.run_id, node_id=self.node_id, renew_folder=self._folder.renew)
+        if options.restart_context_path is not None:
+            self.context_path = Path(options.restart_context_path)
+        else:
+            self.context_path = self.state_dir / "restart_context.json"
+        events_path = self.state_dir / "events.jsonl"
+        self.events = EventLog(
+            events_path, run_id=options.run_id, node_id=self.node_id, renew_folder=self._folder.renew
+        )
+
         self._given_policy = policy
         self._extensions = extensions
         self._metrics: MetricsSink | None = None
@@ -78,10 +83,9 @@ class AgentNode:
     @property
     def has_stopped_itself(self) -> bool:
         """Whether the program has ended well before its last step, so that the next job must continue it."""
-        if self._life.has_loop:
-            finished = self._loop.context.agent.view.finished
-        else:
-            finished = None
+        if not self._life.has_loop:
+            return False
+        finished = self._loop.context.agent.view.finished
         if finished is None or finished.files is None:
             return False
         return any(plan.has_stopped_itself for plan in (finished.files, *finished.files.parts))
@@ -89,20 +93,19 @@ class AgentNode:
     @property
     def _run_token(self) -> str:
         """The token of the run's records, "" until they are read."""
-        if self._life.has_loop:
-            config = self._loop.context.agent.view.config
-        else:
-            config = None
+        if not self._life.has_loop:
+            return ""
+        config = self._loop.context.agent.view.config
         return config.token if config is not None else ""
 
     def start(self, torchs: WorkerSpec) -> None:
         """Connect to the store and start the threads. Raises ConfigError or StoreLost."""
         options = self.options
-        folder = self.state_dir
+        state_dir = self.state_dir
         timeout_s = self.policy.heartbeat.timeout_s
         self.events.send_to(torchs.event_handler)
         os.environ["LMRES_RUN_ID"] = options.run_id  # also marks the store process and the guardian
-        connection = connect(options, client_id=new_incarnation(), state_dir=folder, heartbeat_timeout_s=timeout_s)
+        connection = connect(options, client_id=new_incarnation(), state_dir=state_dir, heartbeat_timeout_s=timeout_s)
         if options.launch_group is not None and options.max_nodes > 1:
             self._launch_check = LaunchCheck(
                 connection.store.clone(),
@@ -112,32 +115,36 @@ class AgentNode:
                 arguments=() if torchs.launch is None else tuple(torchs.launch.args[1:]),
             )
             self._launch_check.begin(self.policy.heartbeat.interval_s)
+
         self._life.enter(AgentState.STARTING)
-        role = ""
-        if connection.server is not None:
-            is_shared = options.max_nodes > 1 and not means_loopback(options.host)
-            role = f"; it hosts the store at {options.endpoint} (pid {connection.server.pid}){SINGLE_HOST * is_shared}"
-        log.info("this agent is %s; its events are in %s%s", self.node_id, folder / "events.jsonl", role)
+        self._log_startup(connection)
         self._metrics = self._extensions.start_metrics(self.node_id, connection.address)
         if self._metrics is not None:
             self.events.add_listener(self._metrics.add_event)
-        if options.max_nodes > 1 and not os.environ.get(_GLOO) and (interface := gloo_interface(connection.address)):
-            log.debug("the name of this host does not lead to its network, so workers get %s=%s", _GLOO, interface)
-            os.environ[_GLOO] = interface
-            if (launch := torchs.launch) is not None:
-                torchs = replace(torchs, launch=replace(launch, env={**launch.env, _GLOO: interface}))
+        if options.max_nodes > 1 and not os.environ.get(_GLOO):
+            torchs = _set_gloo_interface(torchs, connection.address)
+
         self._loop = ControlLoop(
             options,
             self._given_policy,
             self._life,
             connection,
             node_id=self.node_id,
-            state_dir=folder,
+            state_dir=state_dir,
             events=self.events,
             torchs=torchs,
         )
         atexit.register(self.close, AT_EXIT)
         self._loop.start(self._report_round)
+
+    def _log_startup(self, connection: StoreConnection) -> None:
+        options = self.options
+        store_role = ""
+        if connection.server is not None:
+            store_role = f"; it hosts the store at {options.endpoint} (pid {connection.server.pid})"
+            if options.max_nodes > 1 and not means_loopback(options.host):
+                store_role += SINGLE_HOST
+        log.info("this agent is %s; its events are in %s%s", self.node_id, self.state_dir / "events.jsonl", store_role)
 
     def _report_round(self, outcome: Outcome, inputs: Inputs) -> None:
         if self._metrics is not None:
@@ -146,28 +153,36 @@ class AgentNode:
             else:
                 slot = outcome.group
             self._metrics.add_round(outcome, inputs, slot)
-        if (notifier := self._extensions.notifier) is not None:
-            view = self._loop.context.agent.view
-            peers = self._loop.context.agent.cache.peers
-            notifier.set_peers(view.derived("ports", lambda: {m.node_id: (m.address, m.pulse_port) for m in peers()}))
-            notifier.add_wait(outcome.waiting_for if outcome.alert else "", view.generation, self._run_token)
-            usable = view.derived("usable", lambda: usable_agents(view))
-            if usable != self._usable:
-                self._usable = usable
-                notifier.add_agents(usable, self.options.min_nodes, self._run_token)
+
+        notifier = self._extensions.notifier
+        if notifier is None:
+            return
+        agent = self._loop.context.agent
+        view = agent.view
+
+        def peer_addresses() -> dict[str, tuple[str, int]]:
+            return {peer.node_id: (peer.address, peer.pulse_port) for peer in agent.cache.peers()}
+
+        notifier.set_peers(view.derived("ports", peer_addresses))
+        wait_reason = outcome.waiting_for if outcome.alert else ""
+        notifier.add_wait(wait_reason, view.generation, self._run_token)
+        usable = view.derived("usable", lambda: usable_agents(view))
+        if usable != self._usable:
+            self._usable = usable
+            notifier.add_agents(usable, self.options.min_nodes, self._run_token)
 
     def next_group(self, restarts_left: int | None) -> RendezvousInfo | End:
         """Block until this node is in a formed group that has no workers here yet, or must end."""
         self._blame_unseen_restart()
         with self._loop.ready(restarts_left) as wait:
-            while (ended := self._loop.ending()) is None:
+            while (agent_exit := self._loop.ending()) is None:
                 self._compare_launches()
                 match self._loop.outcome:
                     case Outcome(plan=Plan() as plan, formed=Formed() as formed, slot=int(slot)):
                         if plan.generation == formed.generation > self.generation:
                             return self._enter(plan, formed, slot)
                 wait(1.0)
-            return ended
+            return agent_exit
 
     def _compare_launches(self) -> None:
         """Raise ConfigError if the run has not started, and another host of this launch has chosen another run."""
@@ -186,23 +201,27 @@ class AgentNode:
         """
         self._loop.await_verdict()
         workers = self._loop.workers
-        ended = self._loop.ending()
+        agent_exit = self._loop.ending()
         outcome = self._loop.outcome
         if workers.unkillable:
             pids = ", ".join(map(str, workers.unkillable))
-            reason = f"worker processes on this node can not be killed (pid {pids}), so the node is unfit"
-            plan = outcome.plan if outcome is not None else None  # may be newer than the workers
+            reason = f"worker processes on this node cannot be killed (pid {pids}), so the node is unhealthy"
+            generation = None
+            if outcome is not None and outcome.plan is not None:
+                generation = outcome.plan.generation  # may be newer than the workers
             cause = self._loop.context.cause("node_unhealthy", reason)
-            workers.faults.add(cause, generation=plan.generation if plan is not None else None, fit=False)
+            workers.faults.add(cause, generation=generation, fit=False)
             return End(exit_code=int(ExitCode.QUARANTINED), reason=reason)
-        order = outcome.order(StopWorkers) if outcome is not None else None
-        must_stop = order is not None and order.generation == workers.generation
-        if ended is not None and (ended.exit_code != 0 or must_stop):
+
+        stop_command = outcome.order(StopWorkers) if outcome is not None else None
+        must_stop = stop_command is not None and stop_command.generation == workers.generation
+        if agent_exit is not None and (agent_exit.exit_code != 0 or must_stop):
             workers.stop()
             if workers.alive:
                 return False
             workers.hand_back()  # the workers are gone, so torch has nothing to stop
-            return ended
+            return agent_exit
+
         if outcome is None or not must_stop or workers.alive:
             return False
         if outcome.standing == "ended":  # the run is over, but this agent still writes its state
@@ -224,24 +243,33 @@ class AgentNode:
         if self._extensions.notifier is not None:
             self._extensions.notifier.settle()
         self._loop.close(torch_state)
-        run_each(lambda: self._metrics.close() if self._metrics is not None else None, self.events.close)
+        run_each(self._close_metrics, self.events.close)
+
+    def _close_metrics(self) -> None:
+        if self._metrics is not None:
+            self._metrics.close()
 
     def _enter(self, plan: Plan, formed: Formed, slot: int) -> RendezvousInfo:
         """Prepare everything for the workers of this plan, which torch starts next. ``slot``: within its group."""
         context = self._loop.context
-        is_first = plan.action == "start" and plan.first_slot + slot == 0
+        is_first_node_at_start = plan.action == "start" and plan.first_slot + slot == 0
         has_other_hosts = self.options.max_nodes > 1 and not is_loopback(formed.master_address)
-        if is_first and has_other_hosts and self.options.store.secret_file is None:
-            log.warning("this run has no secret, so %s. For the next one, %s", NO_SECRET, MAKE_SECRET)
+        if is_first_node_at_start and has_other_hosts and self.options.store.secret_file is None:
+            log.warning("this run has no secret, so %s. To secure the next run, %s", NO_SECRET, MAKE_SECRET)
+
         self._folder.renew()
         self._write_context(plan, slot)
         if self.generation:
             self._standard_input.rewind()
+
         env = self._worker_env(plan, slot)
         os.environ.update(env)
         if self.options.slot_variables:
-            has_names = self.node_id == os.environ.get("SLURMD_NODENAME")
-            env[HOSTS_VARIABLE] = ",".join(n.node_id for n in plan.active) if has_names else formed.master_address
+            node_ids_are_hostnames = self.node_id == os.environ.get("SLURMD_NODENAME")
+            if node_ids_are_hostnames:
+                env[HOSTS_VARIABLE] = ",".join(node.node_id for node in plan.active)
+            else:
+                env[HOSTS_VARIABLE] = formed.master_address
         if plan.group is not None:
             env |= self._extensions.replica_env(context.me.address, plan.group)
         else:
@@ -249,19 +277,19 @@ class AgentNode:
             if self.options.master_port is not None:
                 env[COMMAND_PORT_VARIABLE] = str(self.options.master_port)
         self._loop.begin(plan, slot, env)
-        rank = context.first_rank(plan) // context.local_world_size + slot
-        nodes = context.world_nodes(plan)
+
+        node_rank = context.first_rank(plan) // context.local_world_size + slot
+        num_nodes = context.world_nodes(plan)
         master = RendezvousStoreInfo(formed.master_address, formed.master_port)
-        return RendezvousInfo(passed_barrier_store(nodes), rank, nodes, master)
+        return RendezvousInfo(passed_barrier_store(num_nodes), node_rank, num_nodes, master)
 
     def _worker_env(self, plan: Plan, slot: int) -> dict[str, str]:
         step = str(plan.recovery_step)
         recoveries = str(plan.generation - 1)
+        env = {}
         if self._loop.context.attach:
-            attached = {"LM_RESILIENCY_TORCHRUN_ADAPTER_ATTACHED": "1"}
-        else:
-            attached = {}
-        return attached | {
+            env["LM_RESILIENCY_TORCHRUN_ADAPTER_ATTACHED"] = "1"
+        return env | {
             "LMRES_RUN_ID": self.options.run_id,
             "LMRES_NODE_ID": self.node_id,
             "LMRES_GENERATION": str(plan.generation),
@@ -289,14 +317,17 @@ class AgentNode:
 
     def _write_context(self, plan: Plan, slot: int) -> None:
         body = {"run_id": self.options.run_id, "node_id": self.node_id, "slot": slot, **to_plain(plan)}
-        for holder in (body, *body["active"]):  # a replica's plan counts its slots from 0
-            holder["slot"] += plan.first_slot
-        body["recovery_source"] = {str(plan.first_slot + int(n)): name for n, name in plan.recovery_source.items()}
+        for entry in (body, *body["active"]):  # a replica's plan counts its slots from 0
+            entry["slot"] += plan.first_slot
+        body["recovery_source"] = {
+            str(plan.first_slot + int(group_slot)): source for group_slot, source in plan.recovery_source.items()
+        }
+
         try:
             self.context_path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             write_private_json(self.context_path, body)
         except (OSError, ConfigError) as error:
-            log.warning("the restart context can not be written, the workers start without it: %s", error)
+            log.warning("failed to write the restart context: %s; starting the workers without it", error)
             with contextlib.suppress(OSError):
                 self.context_path.unlink()  # workers would take an old file for the current one
 
@@ -310,10 +341,24 @@ class AgentNode:
             return
         if outcome.order(StopWorkers) is not None or outcome.end is not None:
             return
+
         context = self._loop.context
-        cause = context.cause("process_crash", "torch found a failed worker and restarts the group")
+        cause = context.cause("process_crash", "torch found a failed worker and is restarting the worker group")
         rank = context.first_rank(outcome.plan) + (outcome.slot or 0) * context.local_world_size
         self._loop.workers.faults.add(replace(cause, rank=rank, local_rank=0))
+
+
+def _set_gloo_interface(spec: WorkerSpec, address: str) -> WorkerSpec:
+    """Point Gloo at the interface of ``address`` if necessary, in this process and in the returned spec."""
+    interface = gloo_interface(address)
+    if not interface:
+        return spec
+    log.debug("the hostname does not resolve to this host's network; setting %s=%s for the workers", _GLOO, interface)
+    os.environ[_GLOO] = interface
+    if spec.launch is None:
+        return spec
+    launch = replace(spec.launch, env={**spec.launch.env, _GLOO: interface})
+    return replace(spec, launch=launch)
 
 
 def usable_agents(view: View) -> tuple[str, ...]:
@@ -325,4 +370,6 @@ def usable_agents(view: View) -> tuple[str, ...]:
     is_over = view.finished is not None or view.stop_request() is not None
     if plan is None or plan.action == "stop" or is_over or told_to_leave(view, plan):
         return ()
-    return tuple(filter(None, (*(n.incarnation for n in plan.active), *(m.incarnation for m in view.standbys()))))
+    active = [node.incarnation for node in plan.active if node.incarnation]
+    standbys = [member.incarnation for member in view.standbys() if member.incarnation]
+    return (*active, *standbys)

@@ -56,20 +56,28 @@ class OwnCheckpointWatch:
             case Seeks():
                 self._has_moved_load = False
             case FirstStep():
-                self._has_moved_load, self._first_step_s = False, self._first_step_s or time.time()
+                self._has_moved_load = False
+                if not self._first_step_s:
+                    self._first_step_s = time.time()
 
     def move_torn(self, stopped: Sequence[WorkerProcess]) -> None:
         """A folder is complete when rank 0 is done with it. Other replicas may still write, though."""
         moved = []
-        is_alone = not self._context.is_replica
         for worker in stopped:
-            moved += move_torn(
-                filter(os.path.exists, worker.reported.saves), moves_folders=is_alone and worker.place.rank == 0
-            )
-        failed = [w.reported.loads for w in stopped if w.reported.loads and (w.reported.failed or w.exit_status())]
-        if not self._has_moved_load and (found := move_torn(failed, unchanged_since=self._began_s)):
-            self._has_moved_load = True
-            moved = moved + found
+            saved_paths = filter(os.path.exists, worker.reported.saves)
+            owns_directories = worker.place.rank == 0 and not self._context.is_replica
+            moved += move_torn(saved_paths, moves_folders=owns_directories)
+
+        failed_loads = []
+        for worker in stopped:
+            if worker.reported.loads and (worker.reported.failed or worker.exit_status()):
+                failed_loads.append(worker.reported.loads)
+        if not self._has_moved_load:
+            moved_loads = move_torn(failed_loads, unchanged_since=self._began_s)
+            if moved_loads:
+                self._has_moved_load = True
+                moved += moved_loads
+
         for path in moved:
             self._context.events.emit("own_checkpoint_torn", stopped[0].place.generation, moved_to=path)
 
@@ -85,57 +93,87 @@ def move_torn(paths: Iterable[str], *, moves_folders: bool = True, unchanged_sin
             torn = _torn(Path(path))
             if torn is None or (torn.is_dir() and not moves_folders):
                 continue
-            if max(each.stat().st_mtime for each in (torn, *torn.rglob("*"))) < unchanged_since:
-                moved.append(str(_move(torn)))
-                log.warning("the program's checkpoint %s is incomplete, and was moved to %s", torn, moved[-1])
+            modified_s = max(entry.stat().st_mtime for entry in (torn, *torn.rglob("*")))
+            if modified_s < unchanged_since:
+                destination = str(_move(torn))
+                moved.append(destination)
+                log.warning("the program's checkpoint %s is incomplete, and was moved to %s", torn, destination)
         except FileNotFoundError:  # another agent has moved it
             continue
         except OSError as error:
-            log.warning("the program's checkpoint %s may be incomplete, and can not be moved: %s", path, error)
+            log.warning(
+                "the program's checkpoint %s may be incomplete, and cannot be moved: %s; move it away yourself if the "
+                "program fails to load it",
+                path,
+                error,
+            )
     return moved
 
 
 def _torn(path: Path) -> Path | None:
     """Return what must be moved."""
-    named = _OF_A_STEP.fullmatch(path.parent.name)
     if path.is_dir():
-        names = [each.name for each in path.iterdir()]
-        is_begun = any(name.endswith(".distcp") for name in names) if names else _OF_A_STEP.fullmatch(path.name)
-        is_torn = bool(is_begun) and not any(name.endswith(".metadata") for name in names)
+        is_torn = _lacks_dcp_metadata(path)
     elif path.is_file():
         is_torn = _ends_early(path)
     else:
-        steps = [each for each in path.parent.parent.iterdir() if named and _OF_A_STEP.fullmatch(each.name)]
-        newest = max(steps, key=lambda each: int(re.sub(r"\D", "", each.name)), default=None)
-        is_torn = newest == path.parent and any((each / path.name).exists() for each in steps)
-    return (path.parent if named and not _OF_A_STEP.fullmatch(path.name) else path) if is_torn else None
+        is_torn = _is_missing_from_newest_step(path)
+
+    if not is_torn:
+        return None
+    if _is_named_after_step(path.parent) and not _is_named_after_step(path):
+        return path.parent
+    return path
+
+
+def _is_named_after_step(path: Path) -> bool:
+    return _OF_A_STEP.fullmatch(path.name) is not None
+
+
+def _lacks_dcp_metadata(directory: Path) -> bool:
+    names = [entry.name for entry in directory.iterdir()]
+    if not names:
+        return _is_named_after_step(directory)
+    has_shards = any(name.endswith(".distcp") for name in names)
+    return has_shards and not any(name.endswith(".metadata") for name in names)
+
+
+def _is_missing_from_newest_step(path: Path) -> bool:
+    """Return whether a missing file belongs in the newest step's directory, and exists for another step."""
+    step_dirs = [entry for entry in path.parent.parent.iterdir() if _is_named_after_step(entry)]
+    newest = max(step_dirs, key=lambda step_dir: int(re.sub(r"\D", "", step_dir.name)), default=None)
+    return newest == path.parent and any((step_dir / path.name).exists() for step_dir in step_dirs)
 
 
 def _ends_early(path: Path) -> bool:
     size = path.stat().st_size
     with path.open("rb") as file:
-        first = file.read(9)
-        if b"PK\x03\x04".startswith(first[:4]):  # also if it is empty
+        prefix = file.read(9)
+        if b"PK\x03\x04".startswith(prefix[:4]):  # also if it is empty
             return not zipfile.is_zipfile(file)
-        length = int.from_bytes(first[:8], "little")
-        if first[8:] != b"{" or length > _MAX_HEADER_BYTES:
+
+        header_bytes = int.from_bytes(prefix[:8], "little")
+        if prefix[8:] != b"{" or header_bytes > _MAX_HEADER_BYTES:
             return False
-        if size < 8 + length:
+        if size < 8 + header_bytes:
             return True
         try:
-            header = json.loads(b"{" + file.read(length - 1))
-            ends = [each["data_offsets"][1] for name, each in header.items() if name != "__metadata__"]
-            return bool(size < 8 + length + max(ends, default=0))
+            header = json.loads(b"{" + file.read(header_bytes - 1))
+            end_offsets = [tensor["data_offsets"][1] for name, tensor in header.items() if name != "__metadata__"]
+            return bool(size < 8 + header_bytes + max(end_offsets, default=0))
         except (ValueError, LookupError, TypeError):  # it is of another format
             return False
 
 
 def _move(path: Path) -> Path:
     name = f"{path.name}.{time.strftime('%Y%m%d-%H%M%S')}"
-    around = path.parent
-    folder = (around if around == Path.cwd() else around.parent) / FOLDER
+    parent = path.parent
+    if parent == Path.cwd():
+        torn_dir = parent / FOLDER
+    else:
+        torn_dir = parent.parent / FOLDER
     try:
-        folder.mkdir(exist_ok=True)
-        return path.rename(folder / name)
+        torn_dir.mkdir(exist_ok=True)
+        return path.rename(torn_dir / name)
     except OSError:  # that folder is of another user or file system
-        return path.rename(around / f".{FOLDER}.{name}")
+        return path.rename(parent / f".{FOLDER}.{name}")

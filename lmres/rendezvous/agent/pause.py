@@ -44,26 +44,31 @@ class PauseCoordinator:
         record until a worker has come to that step, so a pause for another reason does not wait for it.
         """
         step = order.step
-        ahead = order.ahead
-        beyond = order.beyond
+        is_scheduled = order.ahead
+        extra_steps = order.beyond
         with self._lock:
-            is_known = step == self._step and (ahead or step is None or self.paused is not None)
-            if is_known or order.generation != self._generation:
+            is_duplicate = step == self._step and (is_scheduled or step is None or self.paused is not None)
+            if is_duplicate or order.generation != self._generation:
                 return
-            appointed = self._appointed
+
+            scheduled_step = self._appointed
             self._step = step
-            self._appointed = step if ahead else None
-            self._beyond = beyond
+            self._appointed = step if is_scheduled else None
+            self._beyond = extra_steps
             workers = self._monitor.workers(self._generation)
             for worker in workers:
-                worker.progress.pause(step or 0, beyond)
-            if step is None or ahead:
+                worker.progress.pause(step or 0, extra_steps)
+
+            if step is None or is_scheduled:
                 self.paused = None
                 self._waits_at = {}
             elif self.paused is None:
-                done = max((w.progress.step for w in workers), default=0)
-                is_there = appointed is not None and appointed <= done <= appointed + beyond
-                self.paused = self._record((is_there and appointed) or max(done, self._restored_step, 1) + 1)
+                completed_step = max((worker.progress.step for worker in workers), default=0)
+                if scheduled_step and scheduled_step <= completed_step <= scheduled_step + extra_steps:
+                    reachable_step = scheduled_step
+                else:
+                    reachable_step = max(completed_step, self._restored_step, 1) + 1
+                self.paused = self._record(reachable_step)
         self.update()
 
     def tell(self, worker: WorkerProcess) -> None:
@@ -85,6 +90,7 @@ class PauseCoordinator:
                 if self._appointed is None or step < self._appointed:
                     return  # the request was withdrawn in the meantime
                 self.paused = self._record(self._appointed)
+
             if isinstance(message, PauseLeft):
                 self._waits_at.pop(worker, None)
             elif message.problem:
@@ -101,11 +107,14 @@ class PauseCoordinator:
             if self.paused is None:
                 return
             workers = self._monitor.workers(self._generation)
-            unable = [w for w in workers if w.reported.unprotected or w.exit_status() is not None]
-            if unable and not self.paused.problem:
-                problem = f"rank {unable[0].place.rank} has ended, or its state is not protected"
+            unable_to_save = [
+                worker for worker in workers if worker.reported.unprotected or worker.exit_status() is not None
+            ]
+            if unable_to_save and not self.paused.problem:
+                problem = f"rank {unable_to_save[0].place.rank} exited, or its state is not protected"
                 self.paused = replace(self.paused, problem=problem)
-            steps = {self._waits_at.get(w) for w in workers}
-            all_stopped = len(workers) == self._expected and steps == {self._step}
-            self.paused = replace(self.paused, step=self._step if all_stopped else None)
+
+            paused_steps = {self._waits_at.get(worker) for worker in workers}
+            all_paused = len(workers) == self._expected and paused_steps == {self._step}
+            self.paused = replace(self.paused, step=self._step if all_paused else None)
         self._context.poke()

@@ -117,12 +117,20 @@ class PeerMonitor:
         self.parted: tuple[PeerLoss, ...] = ()
         self.connected: frozenset[str] = frozenset()
         self._listener: socket.socket | None = None
+        self.port = 0
         try:
-            self._listener = listen_on(_resolve(address, 0)[1], ports)
+            _, host = _resolve(address, 0)
+            self._listener = listen_on(host, ports)
         except OSError as error:
-            text = "no port can be opened on %s (%s): if this agent dies, it is noticed by its lease only"
-            log.warning(text, address, error)
-        self.port: int = self._listener.getsockname()[1] if self._listener is not None else 0
+            log.warning(
+                "failed to open a port on %s (%s); training continues, but if this agent dies, the other agents may "
+                "not notice until heartbeat.timeout_s has passed",
+                address,
+                error,
+            )
+        else:
+            _, self.port, *_ = self._listener.getsockname()
+
         self._given: tuple[Member, tuple[Member, ...]] | None = None
         self._me: Member | None = None
         self._directory: dict[str, Member] = {}
@@ -141,10 +149,13 @@ class PeerMonitor:
 
     def follow(self, me: Member, members: tuple[Member, ...]) -> None:
         """Pass on the live members. ``me`` is not among them while this agent is not registered."""
-        if self._given is None or self._given[0] is not me or self._given[1] is not members:
-            self._given = (me, members)
-            with contextlib.suppress(RuntimeError):  # the thread has ended
-                self._loop.call_soon_threadsafe(self._learn, me, members)
+        if self._given is not None:
+            previous_me, previous_members = self._given
+            if previous_me is me and previous_members is members:
+                return
+        self._given = (me, members)
+        with contextlib.suppress(RuntimeError):  # the thread has ended
+            self._loop.call_soon_threadsafe(self._learn, me, members)
 
     def close(self) -> None:
         """Say goodbye and close all connections, within a limited time."""
@@ -155,7 +166,7 @@ class PeerMonitor:
             self._loop.call_soon_threadsafe(self._closing.set)
         self._thread.join(CLOSE_S)
         if self._thread.is_alive():
-            log.warning("the connections to the neighbours were not closed within %.0f s", CLOSE_S)
+            log.warning("the connections to other agents did not close within %.0f s; continuing the shutdown", CLOSE_S)
 
     # -- the thread ---------------------------------------------------------------------------------------------------
 
@@ -164,7 +175,8 @@ class PeerMonitor:
             self._loop.run_until_complete(self._serve())
         except Exception:
             log.exception(
-                "the connections to the neighbours failed and are closed; a dead agent is now noticed by its lease only"
+                "failed to monitor the connections to other agents; training continues, but a dead agent may not be "
+                "noticed until heartbeat.timeout_s has passed"
             )
         finally:
             self._release()
@@ -193,36 +205,44 @@ class PeerMonitor:
     def _publish(self) -> None:
         self.connected = frozenset(self._open)
         reports = [peer.parted for peer in self._peers.values() if peer.parted is not None]
-        parted = tuple(sorted(reports, key=lambda report: report.number))
-        if parted != self.parted:
-            self.parted = parted
+        loss_reports = tuple(sorted(reports, key=lambda report: report.number))
+        if loss_reports != self.parted:
+            self.parted = loss_reports
             self._poke()
 
     # -- members ------------------------------------------------------------------------------------------------------
 
     def _learn(self, me: Member, members: tuple[Member, ...]) -> None:
         """Close the connections to members that have left, and call new neighbours."""
-        is_new = self._me is None or self._me.incarnation != me.incarnation
+        is_new_incarnation = self._me is None or self._me.incarnation != me.incarnation
         self._me = me
-        self._directory = {m.incarnation: m for m in members}
-        for peer in [p for p in self._peers.values() if is_new or p.incarnation not in self._directory]:
-            del self._peers[peer.incarnation]
-            for task in (peer.caller, *(task for task, caller in self._accepted.items() if caller is peer)):
-                if task is not None:
-                    task.cancel()
-        wanted = {m.incarnation: m for m in neighbours(members, me)}
+        self._directory = {member.incarnation: member for member in members}
+        for peer in list(self._peers.values()):
+            if is_new_incarnation or peer.incarnation not in self._directory:
+                self._remove_peer(peer)
+
+        current_neighbours = {member.incarnation: member for member in neighbours(members, me)}
         for peer in self._peers.values():
-            if peer.wanted and peer.incarnation not in wanted:
+            if peer.wanted and peer.incarnation not in current_neighbours:
                 peer.wanted = False
                 if peer.caller is not None and peer.how is None:
                     peer.caller.cancel()
                     peer.caller = None
-        for incarnation, member in wanted.items():
+
+        for incarnation, member in current_neighbours.items():
             peer = self._peer(member.node_id, incarnation)
             if not peer.wanted:
                 peer.wanted = True
                 self._call_now(peer)
         self._publish()
+
+    def _remove_peer(self, peer: _Peer) -> None:
+        del self._peers[peer.incarnation]
+        if peer.caller is not None:
+            peer.caller.cancel()
+        for task, inbound_peer in self._accepted.items():
+            if inbound_peer is peer:
+                task.cancel()
 
     def _peer(self, node_id: str, incarnation: str) -> _Peer:
         return self._peers.setdefault(incarnation, _Peer(node_id=node_id, incarnation=incarnation))
@@ -242,27 +262,28 @@ class PeerMonitor:
 
     async def _reach(self, peer: _Peer) -> None:
         """Keep a connection to a neighbour. If the peer is not wanted, only find out whether it is alive."""
-        pause_s = AGAIN_FIRST_S
+        backoff_s = AGAIN_FIRST_S
         while True:
             peer.hurry.clear()
-            found = await self._call(peer)
-            if isinstance(found, PeerAnswer):
-                self._judge(peer, found)
+            result = await self._call(peer)
+            if isinstance(result, PeerAnswer):
+                self._judge(peer, result)
             else:
-                pause_s = AGAIN_FIRST_S
+                backoff_s = AGAIN_FIRST_S
                 self._mark_alive(peer)
                 if not peer.wanted:
-                    _say_goodbye(found)
+                    _say_goodbye(result)
                     return
-                how = await self._hear(peer, found)
-                if how is not None:
-                    peer.note(how)
+                disconnect = await self._hear(peer, result)
+                if disconnect is not None:
+                    peer.note(disconnect)
                     continue
+
             if not peer.wanted:
                 return
             with contextlib.suppress(asyncio.TimeoutError):
-                await asyncio.wait_for(peer.hurry.wait(), pause_s)
-            pause_s = min(2 * pause_s, AGAIN_MAX_S)
+                await asyncio.wait_for(peer.hurry.wait(), backoff_s)
+            backoff_s = min(2 * backoff_s, AGAIN_MAX_S)
 
     async def _call(self, peer: _Peer) -> Streams | PeerAnswer:
         """Call a peer and greet it. Return the open connection, or the answer that says why there is none."""
@@ -283,11 +304,14 @@ class PeerMonitor:
                 if is_refusal:
                     return PeerAnswer.REFUSED
                 return PeerAnswer.NONE
+
             body = await _greeting(streams, Handshake(PEERS, self._secret, listens=False), hello.encode())
-            theirs = read_hello(body) if body else None
-            if theirs is not None and (theirs.run, theirs.incarnation) == (self._run, peer.incarnation):
+            reply = read_hello(body) if body else None
+            if reply is not None and reply.run == self._run and reply.incarnation == peer.incarnation:
                 return streams
-            streams[1].close()
+
+            _, writer = streams
+            writer.close()
             if body is None:  # it accepts calls but stays silent: a stopped process, which is not dead
                 return PeerAnswer.THERE
             if body:  # another process has the port now
@@ -296,9 +320,10 @@ class PeerMonitor:
 
     def _judge(self, peer: _Peer, answer: PeerAnswer) -> None:
         """Judge the result of a call, together with the break that caused the call."""
-        how, peer.how = peer.how, None
+        disconnect = peer.how
+        peer.how = None
         is_reported = peer.parted is not None and not peer.parted.back
-        if how is not None and not is_reported and speaks_of_death(how, answer):
+        if disconnect is not None and not is_reported and speaks_of_death(disconnect, answer):
             self._breaks += 1
             peer.parted = PeerLoss(
                 node_id=peer.node_id,
@@ -318,17 +343,19 @@ class PeerMonitor:
         assert task is not None
         self._accepted[task] = None
         try:
-            if len(self._accepted) <= MAX_ACCEPTED:
-                peer = await self._answer((reader, writer))
-            else:
-                peer = None
+            if len(self._accepted) > MAX_ACCEPTED:
+                return
+            peer = await self._answer((reader, writer))
             if peer is None:
                 return
+
             self._accepted[task] = peer
             self._mark_alive(peer)
-            how = await self._hear(peer, (reader, writer))
-            if how is not None and not self._open[peer.incarnation]:  # a dead peer breaks the other connection too
-                peer.note(how)
+            disconnect = await self._hear(peer, (reader, writer))
+            if (
+                disconnect is not None and not self._open[peer.incarnation]
+            ):  # a dead peer breaks the other connection too
+                peer.note(disconnect)
                 self._call_now(peer)
         except asyncio.CancelledError:  # by this class; asyncio would report the end of such a task as an error
             return
@@ -343,7 +370,8 @@ class PeerMonitor:
         me = self._me
         if hello is None or me is None or hello.run != self._run:
             return None
-        streams[1].write(PeerHello(run=self._run, node_id=me.node_id, incarnation=me.incarnation).encode())
+        _, writer = streams
+        writer.write(PeerHello(run=self._run, node_id=me.node_id, incarnation=me.incarnation).encode())
         if hello.to == me.incarnation:
             return self._peer(hello.node_id, hello.incarnation)
         return None
@@ -358,6 +386,7 @@ class PeerMonitor:
                 writer.get_extra_info("socket").setsockopt(*option)
         self._open[peer.incarnation] += 1
         self._publish()
+
         try:
             while (body := await _read_frame(reader)) != BYE:
                 if not body:
@@ -374,20 +403,24 @@ class PeerMonitor:
             raise
         finally:
             writer.close()
-            self._open = +(self._open - Counter([peer.incarnation]))
+            self._open[peer.incarnation] -= 1
+            if self._open[peer.incarnation] == 0:
+                del self._open[peer.incarnation]
             self._publish()
 
 
 def _say_goodbye(streams: Streams) -> None:
-    streams[1].write(frame(BYE))
-    streams[1].close()
+    _, writer = streams
+    writer.write(frame(BYE))
+    writer.close()
 
 
 async def _read_frame(reader: asyncio.StreamReader) -> bytes:
     """Return the body of the next frame, empty at the end of the stream. Raises RecordError and OSError."""
     frames = FrameReader(MAX_FRAME_BYTES)
     while (body := frames.next()) is None:
-        if not (data := await reader.read(frames.missing)):
+        data = await reader.read(frames.missing)
+        if not data:
             return b""
         frames.feed(data)
     return bytes(body)
@@ -426,10 +459,11 @@ async def _greeting(streams: Streams, handshake: Handshake, hello: bytes = b"") 
 @functools.cache
 def _warn_once(why: str) -> None:
     """Strangers may connect at any rate, and must not fill the log."""
-    log.warning("a connection between neighbours was refused, and more may be: %s", why)
+    log.warning("a connection between agents was refused during the handshake (logged only once): %s", why)
 
 
 def _resolve(address: str, port: int) -> tuple[socket.AddressFamily, str]:
     """Resolve an address. It is numeric, unless the user gave a name (``--local-addr``)."""
-    family, _, _, _, place = socket.getaddrinfo(address, port, type=socket.SOCK_STREAM)[0]
-    return family, str(place[0])
+    family, _, _, _, socket_address = socket.getaddrinfo(address, port, type=socket.SOCK_STREAM)[0]
+    host, *_ = socket_address
+    return family, str(host)

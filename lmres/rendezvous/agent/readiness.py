@@ -8,7 +8,7 @@ import functools
 import logging
 import platform
 import threading
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from importlib import metadata
 
 from lmres.link.messages import Compiled, FirstStep, LinkMessage, Modules
@@ -17,6 +17,7 @@ from lmres.rendezvous.agent.compiler_caches import CompilerCaches
 from lmres.rendezvous.agent.context import AgentContext, now_ms, start_thread
 from lmres.rendezvous.protocol.records import Equipment, ProgramImports
 from lmres.rendezvous.protocol.rounds import Outcome
+from lmres.rendezvous.protocol.view import View
 from lmres.rendezvous.workers.warm_fit import Launch
 from lmres.rendezvous.workers.warm_start import ForkServer
 from lmres.scout.health import rdma
@@ -46,7 +47,8 @@ class Readiness:
             self.forks = ForkServer(
                 context.guardian, token=token, launch=launch, preload=context.policy.workers.preload
             )
-            self._caches = CompilerCaches(context, store.clone()) if store is not None else None
+            if store is not None:
+                self._caches = CompilerCaches(context, store.clone())
 
     def start(self) -> None:
         if self.forks is not None:
@@ -63,17 +65,19 @@ class Readiness:
         """How many workers can be forked now; None without a fork server."""
         if self.forks is None:
             return None
-        return self._context.local_world_size * self.forks.ready
+        if not self.forks.ready:
+            return 0
+        return self._context.local_world_size
 
     @property
     def facts(self) -> tuple[object, ...]:
         """Records for the other agents."""
         if not self._is_first:
             return self._equipment.facts
+
+        names = ""
         if self.forks is not None:
             names = _packed(self.forks.learned, self._is_trusted)
-        else:
-            names = ""
         packages = self._equipment.packages
         record = ProgramImports(node_id=self._context.me.node_id, incarnation="", names=names, packages=packages)
         if names or packages:
@@ -103,27 +107,33 @@ class Readiness:
             self._warm_standby(self.forks, is_parked=is_standby and plan is not None)
         if plan is None or not self._context.attach:
             return
-        wanted = view.derived(
-            "packages", lambda: frozenset(p for _, e in view.under(ProgramImports) for p in e.packages)
-        )
+
+        packages = view.derived("packages", lambda: _published_packages(view))
         modules = self._modules if self._is_first else frozenset()
-        self._equipment.follow(modules, wanted, now_ms() if outcome.slot is None else 0)
-        is_newcomer = plan.from_generation > 0 and not has_had_workers and outcome.slot is not None
-        if self._caches is not None and (is_standby or is_newcomer):
+        idle_at_ms = now_ms() if outcome.slot is None else 0
+        self._equipment.follow(modules, packages, idle_at_ms)
+
+        is_replacement = plan.from_generation > 0 and not has_had_workers and outcome.slot is not None
+        if self._caches is not None and (is_standby or is_replacement):
             self._caches.fetch(plan.generation)
 
     def _warm_standby(self, forks: ForkServer, *, is_parked: bool) -> None:
         """Keep the fork server of a standby up to date. There is no training that its imports could slow down."""
-        is_behind = is_parked and not self._is_parked
+        needs_refresh = is_parked and not self._is_parked
         self._is_parked = is_parked
-        known = self._context.agent.view.under(ProgramImports) if is_parked else ()
-        news = [(stored.revision, imports.names) for stored, imports in known if stored.revision > self._imports_read]
-        for revision, packed in news:
-            names = _shared(_unpacked(packed), self._is_trusted)
+        if not is_parked:
+            return
+
+        previous_revision = self._imports_read
+        for stored, imports in self._context.agent.view.under(ProgramImports):
+            if stored.revision <= previous_revision:
+                continue
+            names = _shared(_unpacked(imports.names), self._is_trusted)
             log.debug("the running program imports %d modules", len(names))
-            is_behind = forks.learn(names) or is_behind
-            self._imports_read = max(self._imports_read, revision)
-        if is_behind:
+            if forks.learn(names):
+                needs_refresh = True
+            self._imports_read = max(self._imports_read, stored.revision)
+        if needs_refresh:
             forks.refill()
 
 
@@ -143,9 +153,11 @@ class EquipmentReader:
 
     def follow(self, modules: frozenset[str], wanted: frozenset[str], idle_at_ms: int) -> None:
         """``modules``: of the workers here. ``wanted``: packages. ``idle_at_ms``: the time; 0 on a host with a slot."""
-        asked = modules, wanted, max(self._asked[2], idle_at_ms // AGAIN_MS)
-        if asked != self._asked and not self._thread.is_alive():
-            self._asked = asked
+        _, _, last_period = self._asked
+        period = max(last_period, idle_at_ms // AGAIN_MS)
+        request = modules, wanted, period
+        if request != self._asked and not self._thread.is_alive():
+            self._asked = request
             self._thread = start_thread("lmres-equipment", lambda: self._read(modules, wanted), self._fail)
 
     def _read(self, modules: frozenset[str], wanted: frozenset[str]) -> None:
@@ -156,34 +168,57 @@ class EquipmentReader:
         """Damaged metadata can raise any exception."""
         if repr(error) != self._problem:
             self._problem = repr(error)
-            log.warning("this host is not compared with the others: %r", error)
+            log.warning(
+                "failed to read this host's package versions, GPU driver or RDMA ports: %r; continuing without "
+                "comparing them with the other hosts",
+                error,
+            )
+
+
+def _published_packages(view: View) -> frozenset[str]:
+    return frozenset(package for _, imports in view.under(ProgramImports) for package in imports.packages)
 
 
 def packages_of(modules: Collection[str]) -> tuple[str, ...]:
     """Return the packages that have one of these modules. The files decide, because packages share namespaces."""
-    found = set()
+    package_names = set()
     for package in metadata.distributions():
-        lines = (package.read_text("RECORD") or package.read_text("top_level.txt") or "").splitlines()
-        paths = (line.partition(",")[0].partition(".") for line in lines)
-        names = (stem for stem, _, ending in paths if ending in ("", "py") or ending.endswith("so"))
-        if any(name.removesuffix("/__init__").replace("/", ".") in modules for name in names):
-            found.add(package.name)
-    return tuple(sorted(filter(None, found)))
+        if any(name in modules for name in _module_names(package)):
+            package_names.add(package.name)
+    return tuple(sorted(filter(None, package_names)))
+
+
+def _module_names(package: metadata.Distribution) -> Iterator[str]:
+    file_list = package.read_text("RECORD") or package.read_text("top_level.txt") or ""
+    for line in file_list.splitlines():
+        path, _, _ = line.partition(",")
+        stem, _, extension = path.partition(".")
+        if extension in ("", "py") or extension.endswith("so"):
+            yield stem.removesuffix("/__init__").replace("/", ".")
+
+
+def _installed_version(name: str) -> str:
+    return next((str(package.version) for package in metadata.distributions(name=name)), "none")
 
 
 def read_parts(packages: Collection[str]) -> dict[str, str]:
-    parts = {name: next((str(p.version) for p in metadata.distributions(name=name)), "none") for name in packages}
+    versions = {name: _installed_version(name) for name in packages}
     ports = rdma.active_text(readers.read_ports())
-    return {**parts, "Python": platform.python_version(), "GPU driver": readers.read_driver(), "RDMA ports": ports}
+    return {**versions, "Python": platform.python_version(), "GPU driver": readers.read_driver(), "RDMA ports": ports}
 
 
 def _shared(names: tuple[str, ...], is_trusted: bool) -> list[str]:
     """A variable can name code. So a store that is not trusted carries only settings of libraries that have no path."""
 
-    def is_plain(name: str) -> bool:
-        return variable_of(name).startswith(READ_BY_LIBRARIES) and b"/" not in bytes.fromhex(name.partition(":")[2])
+    def is_safe_setting(name: str) -> bool:
+        if not variable_of(name).startswith(READ_BY_LIBRARIES):
+            return False
+        _, _, hex_value = name.partition(":")
+        return b"/" not in bytes.fromhex(hex_value)
 
-    return [name if is_trusted or is_plain(name) else without_value(name) for name in names]
+    if is_trusted:
+        return list(names)
+    return [name if is_safe_setting(name) else without_value(name) for name in names]
 
 
 @functools.lru_cache(maxsize=1)  # the list hardly ever changes

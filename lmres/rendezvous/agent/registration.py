@@ -29,41 +29,48 @@ def make_settings(
     options: AgentOptions, policy: Policy | None, torchs: WorkerSpec, *, me: Member, ends_store: bool
 ) -> AgentSettings:
     """Return the agent's settings. All agents must have the same ``config``."""
-    used = options.applied_to(policy)
+    effective_policy = options.applied_to(policy)
     elastic = None
     order_wait_ms = ORDER_MS
     if options.elastic_min_nodes is not None:
         elastic = ElasticRange(min_nodes=options.elastic_min_nodes, standbys=options.elastic_standbys)
         order_wait_ms = round(options.last_call_timeout_s * 1000)
+
+    policy_json = None
+    if policy is not None:
+        policy_json = json.dumps(policy_to_dict(policy), sort_keys=True)
     config = RunConfig(
         min_nodes=options.min_nodes,
         max_nodes=options.max_nodes,
         local_world_size=torchs.local_world_size,
         role=torchs.role,
-        heartbeat_interval_ms=round(used.heartbeat.interval_s * 1000),
-        heartbeat_timeout_ms=round(used.heartbeat.timeout_s * 1000),
-        policy=json.dumps(policy_to_dict(policy), sort_keys=True) if policy is not None else None,
+        heartbeat_interval_ms=round(effective_policy.heartbeat.interval_s * 1000),
+        heartbeat_timeout_ms=round(effective_policy.heartbeat.timeout_s * 1000),
+        policy=policy_json,
         written_by=me.node_id,
         version=__version__,
         token=uuid.uuid4().hex[:16],
         elastic=elastic,
         restarts_without_state=options.restarts_without_state,
     )
-    stop_grace_s = max(used.workers.stop_grace_s, given_shutdown_timeout_s() or 0.0)
+
+    if torchs.role not in DEFAULT_ROLES:
+        me = replace(me, worker_role=torchs.role)
+    stop_grace_s = max(effective_policy.workers.stop_grace_s, given_shutdown_timeout_s() or 0.0)
     return AgentSettings(
         keys=Keys(run=options.run_key),
-        me=me if torchs.role in DEFAULT_ROLES else replace(me, worker_role=torchs.role),
+        me=me,
         config=config,
-        recovery=used.recovery,
+        recovery=effective_policy.recovery,
         checkpointing=Checkpointing.of(policy),
         watched=policy is not None and policy.detection.enabled,
         ends_store=ends_store,
         order_wait_ms=order_wait_ms,
         may_follow_run=options.launch_group is not None,
-        quorum=used.quorum if used.mode == "quorum" else None,
+        quorum=effective_policy.quorum if effective_policy.mode == "quorum" else None,
         join_timeout_ms=round(options.join_timeout_s * 1000),
         files_timeout_ms=max(FILES_MS, round(options.read_timeout_s * 1000)),
-        form_timeout_ms=round((FORM_TIMEOUT_S + used.workers.save_grace_s + stop_grace_s) * 1000),
+        form_timeout_ms=round((FORM_TIMEOUT_S + effective_policy.workers.save_grace_s + stop_grace_s) * 1000),
     )
 
 

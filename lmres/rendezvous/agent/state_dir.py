@@ -51,18 +51,22 @@ class StateDir:
     def renew(self) -> None:
         """Make the folder again if it was removed. Never raises."""
         with self._guard:
+            lock_file_fd, *_ = self._locks
             with contextlib.suppress(OSError):
-                if os.path.samestat(os.fstat(self._locks[0]), (self.path / _LOCK_NAME).stat()):
+                if os.path.samestat(os.fstat(lock_file_fd), (self.path / _LOCK_NAME).stat()):
                     return
+
+            old_locks = self._locks
             try:
                 prepare_state_dir(self.path)
-                old, self._locks = self._locks, self._lock()
+                self._locks = self._lock()
             except (ConfigError, OSError) as error:
                 if str(error) != self._problem:
-                    log.warning("the folder of this agent is gone and can not be made again: %s", error)
+                    log.warning("this agent's state_dir was removed and cannot be recreated: %s", error)
                 self._problem = str(error)
                 return
-            for descriptor in old:
+
+            for descriptor in old_locks:
                 os.close(descriptor)
             self._problem = ""
             log.warning("files in %s were removed, and earlier events may be lost; training continues", self.path)
@@ -78,15 +82,17 @@ class StateDir:
             holder = os.pread(fd, 32, 0).decode("ascii", "replace") or "unknown"
             os.close(fd)
             raise ConfigError(
-                f"state_dir {self.path} is in use by a live agent on this host, pid {holder}: two agents with one "
-                f"node_id? Give each agent its own, for example --rdzv-conf=node_id=NAME"
+                f"state_dir {self.path} is in use by a live agent on this host, pid {holder}. If both agents have the "
+                "same node_id, give each its own with --rdzv-conf=node_id=NAME"
             ) from error
         except OSError:
             pass  # the file system is full or has no locks; the store also refuses a second agent
+
         locks = [fd]
         with contextlib.suppress(OSError):  # systemd-tmpfiles does not clean a folder that is locked itself
-            locks.append(os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
-            fcntl.flock(locks[-1], fcntl.LOCK_SH | fcntl.LOCK_NB)
+            dir_fd = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+            locks.append(dir_fd)
+            fcntl.flock(dir_fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
         return locks
 
 
@@ -95,12 +101,15 @@ def default_state_dir(*, run_id: str, node_id: str, environ: Mapping[str, str] =
     uid = os.geteuid()
     runtime = Path(environ.get("XDG_RUNTIME_DIR", ""))
     digest = hashlib.sha256(f"{run_id}\0{node_id}".encode(errors="replace")).hexdigest()[:12]
-    run, node = (re.sub(r"[^A-Za-z0-9_]+", "_", text)[:_SHOWN_CHARS] for text in (run_id, node_id))
-    name = f"lmres-{uid}-{run}-{node}-{digest}"
+    name = f"lmres-{uid}-{_short_name(run_id)}-{_short_name(node_id)}-{digest}"
     with contextlib.suppress(OSError):
         if runtime.is_absolute() and runtime.is_dir() and runtime.stat().st_uid == uid and os.access(runtime, os.W_OK):
             return runtime / name
     return Path(environ.get("TMPDIR") or tempfile.gettempdir()) / name
+
+
+def _short_name(text: str) -> str:
+    return re.sub(r"[^A-Za-z0-9_]+", "_", text)[:_SHOWN_CHARS]
 
 
 def prepare_state_dir(path: Path) -> Path:
@@ -110,29 +119,30 @@ def prepare_state_dir(path: Path) -> Path:
         path.parent.mkdir(parents=True, exist_ok=True)
         with contextlib.suppress(FileExistsError):
             path.mkdir(mode=0o700)
-        folder = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
+        dir_fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
     except OSError as error:
         if path.is_symlink():
-            raise _refused(path, "it is a symbolic link", "give the folder it points to") from error
+            raise _refused(path, "it is a symbolic link", "use the directory it points to") from error
         if path.exists() and not path.is_dir():
-            raise _refused(path, "it is not a folder", "remove it or give another folder") from error
+            raise _refused(path, "it is not a directory", "remove it or use another directory") from error
         if path.is_dir() and path.stat().st_uid != os.geteuid():
-            raise _refused(path, _owner(path.stat().st_uid), "give a folder of your own") from error
+            raise _refused(path, _owner(path.stat().st_uid), "use a directory that you own") from error
         reason = error.strerror or str(error)
-        raise _refused(path, f"it can not be made or opened ({reason})", "give a folder that can be") from error
+        raise _refused(path, f"it cannot be created or opened ({reason})", "use a writable directory") from error
+
     try:
-        found = os.fstat(folder)
-        if found.st_uid != os.geteuid():
-            raise _refused(path, _owner(found.st_uid), "give a folder of your own")
-        if stat.S_IMODE(found.st_mode) & 0o077:
-            if found.st_mode & stat.S_ISVTX or path.is_mount():
-                raise _refused(path, "it is a folder that the system shares", "give a folder inside it")
+        dir_stat = os.fstat(dir_fd)
+        if dir_stat.st_uid != os.geteuid():
+            raise _refused(path, _owner(dir_stat.st_uid), "use a directory that you own")
+        if stat.S_IMODE(dir_stat.st_mode) & 0o077:
+            if dir_stat.st_mode & stat.S_ISVTX or path.is_mount():
+                raise _refused(path, "it is a shared system directory", "use a subdirectory of it")
             # The user created this folder before. From now on it belongs to the agent, so close it to others.
-            os.fchmod(folder, 0o700)
+            os.fchmod(dir_fd, 0o700)
         elif not os.access(path, os.W_OK | os.X_OK):
-            raise _refused(path, "it can not be written", f"run: chmod 700 {path}")
+            raise _refused(path, "it is not writable", f"run: chmod 700 {path}")
     finally:
-        os.close(folder)
+        os.close(dir_fd)
     return path
 
 
@@ -143,24 +153,24 @@ def write_private_json(path: Path, obj: Mapping[str, object]) -> None:
     if writing fails, for example on a full disk; the old file is then unchanged.
     """
     data = json.dumps(obj, allow_nan=False, separators=(",", ":")).encode() + b"\n"
-    temporary: str | None = None
+    temp_path: str | None = None
     try:
         # mkstemp creates with mode 0600, in the same folder, so that the rename stays within one file system.
-        descriptor, temporary = tempfile.mkstemp(prefix=f".{path.name[:64]}.", suffix=".tmp", dir=path.parent)
+        descriptor, temp_path = tempfile.mkstemp(prefix=f".{path.name[:64]}.", suffix=".tmp", dir=path.parent)
         with open(descriptor, "wb") as file:
             file.write(data)
-        Path(temporary).replace(path)
+        Path(temp_path).replace(path)
     except (FileNotFoundError, NotADirectoryError, IsADirectoryError, PermissionError) as error:
         raise ConfigError(
-            f"can not write {path}: {error.strerror}; give the path of a file in a folder that exists and is yours"
+            f"cannot write {path}: {error.strerror}; use a file path in an existing directory that you own"
         ) from error
     except OSError as error:
-        remedy = "free space or give another folder"
-        raise OSError(error.errno, f"can not write {path}: {error.strerror}; {remedy}") from error
+        remedy = "free some disk space or use another directory"
+        raise OSError(error.errno, f"cannot write {path}: {error.strerror}; {remedy}") from error
     finally:
-        if temporary is not None:
+        if temp_path is not None:
             with contextlib.suppress(OSError):  # it is gone if all went well
-                Path(temporary).unlink()
+                Path(temp_path).unlink()
 
 
 def _owner(uid: int) -> str:

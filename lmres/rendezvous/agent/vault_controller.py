@@ -13,8 +13,9 @@ import logging
 import queue
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from typing import Any, Literal
 
 from msgspec.structs import asdict
 
@@ -131,10 +132,10 @@ class VaultController:
     @property
     def holdings(self) -> Holdings | None:
         """What the vault held when it was last asked; None if that is not known yet."""
-        reported = self._reported
-        if reported is None:
+        inventory = self._reported
+        if inventory is None:
             return None
-        return replace(reported, incarnation=self._context.me.incarnation)
+        return replace(inventory, incarnation=self._context.me.incarnation)
 
     def freeze(self, generation: int, *, lists_all: bool = True) -> None:
         """Stop the vault from changing its snapshots, and report them. Does nothing if this generation is frozen
@@ -157,20 +158,25 @@ class VaultController:
         generation = vault_plan.plan.generation
         self._is_rescued = False
         if generation > self._newest:
-            was_there = self._newest > 0 or generation == 1
+            was_member = self._newest > 0 or generation == 1
             self._newest = generation
-            if was_there and vault_plan.plan.set_aside is not None:
+            if was_member and vault_plan.plan.set_aside is not None:
                 self._orders.put(lambda: self._set_aside(vault_plan))
             if vault_plan.plan.action != "stop":
                 self._orders.put(lambda: self._plans.prepare(vault_plan))
                 if vault_plan.slot is None:
                     self._keep(vault_plan)
-        before = self._vault_plan
-        if before is None or before.plan.generation != generation:
+
+        previous_plan = self._vault_plan
+        if previous_plan is None or previous_plan.plan.generation != generation:
             return  # the plan's workers are not started yet
         self._vault_plan = vault_plan
-        if not self._is_frozen(generation) and vault_plan is not before and vault_plan.places != before.places:
-            self._orders.put(lambda: self._assign(vault_plan) if self._supervisor.vault is not None else None)
+        if (
+            not self._is_frozen(generation)
+            and vault_plan is not previous_plan
+            and vault_plan.places != previous_plan.places
+        ):
+            self._orders.put(lambda: self._assign_if_running(vault_plan))
 
     def begin(self, vault_plan: VaultPlan) -> None:
         """Keep what the workers of this plan capture. Called just before they start."""
@@ -197,7 +203,7 @@ class VaultController:
         elif frozen.thaw_since_s is None:
             frozen.thaw_since_s = time.monotonic()
         elif time.monotonic() - frozen.thaw_since_s >= THAW_S:
-            log.debug("no new plan was needed: the vault keeps new states again in generation %d", frozen.generation)
+            log.debug("no new plan was needed; the vault accepts snapshots again in generation %d", frozen.generation)
             self._frozen = None
             self._reported = None
             self._keep(vault_plan)
@@ -229,8 +235,10 @@ class VaultController:
         vault = self._supervisor.vault
         if self._is_rescued or vault is None or not (is_last or durable_directory(policy)):
             return
-        self._is_rescued, directory = True, aside_directories(policy, f"{self._token[:8]}-last")[0]
-        log.warning("the store does not answer, so the vault writes the newest state that it has to %s", directory)
+
+        self._is_rescued = True
+        directory, *_ = aside_directories(policy, f"{self._token[:8]}-last")
+        log.warning("the store is not responding; saving the newest snapshot to %s as a precaution", directory)
         self.freeze(generation, lists_all=lists_all)
         self._orders.put(lambda: vault.set_aside(Rescue(directory, doubts)))
 
@@ -239,33 +247,48 @@ class VaultController:
         self._orders.put(None)
         if self._thread.is_alive():
             self._thread.join(HURRY_S if hurry else CLOSE_S)
-        began_s = time.monotonic()
-        places = len(aside_directories(self._context.policy, ""))
-        while not hurry and (status := self._supervisor.ask()) is not None and status["is_rescuing"]:
-            if time.monotonic() - began_s > places * write_limit_s(status["memory_bytes"]):
-                log.warning("the last state was not written to files in time, and is lost")
-                break
-            time.sleep(RESCUE_POLL_S)
-        self._supervisor.end(HURRY_S if hurry else END_S)
+        if hurry:
+            self._supervisor.end(HURRY_S)
+        else:
+            self._wait_for_rescue()
+            self._supervisor.end(END_S)
         with contextlib.suppress(OSError):  # a vault that was killed has not removed it
             (self._context.state_dir / SOCKET_NAME).unlink()
+
+    def _wait_for_rescue(self) -> None:
+        start_s = time.monotonic()
+        num_directories = len(aside_directories(self._context.policy, ""))
+        while True:
+            status = self._supervisor.ask()
+            if status is None or not status["is_rescuing"]:
+                return
+            if time.monotonic() - start_s > num_directories * write_limit_s(status["memory_bytes"]):
+                log.warning("timed out saving the newest snapshot to files before exit; that snapshot is lost")
+                return
+            time.sleep(RESCUE_POLL_S)
 
     # -- the thread ---------------------------------------------------------------------------------------------------
 
     def _run(self) -> None:
         while True:
-            order: Callable[[], None] | None = self._check
-            due_in_s = self._supervisor.due_in_s if self._supervisor.vault is None else 0
-            with contextlib.suppress(queue.Empty):
-                order = self._orders.get(timeout=min(due_in_s or STATUS_EVERY_S, STATUS_EVERY_S))
-            if order is None:
-                return
+            timeout_s = STATUS_EVERY_S
+            if self._supervisor.vault is None:
+                restart_delay_s = self._supervisor.due_in_s
+                if restart_delay_s > 0:
+                    timeout_s = min(timeout_s, restart_delay_s)
             try:
-                order()
+                command = self._orders.get(timeout=timeout_s)
+            except queue.Empty:
+                command = self._check
+            if command is None:
+                return
+
+            try:
+                command()
             except LmresError as error:
                 self._report_problem(str(error))
             except Exception as error:
-                log.exception("an order to the vault failed")
+                log.exception("a command to the vault failed unexpectedly; the agent keeps running")
                 self._report_problem(repr(error))
 
     def _on_vault_event(self, event: vault_events.VaultEvent) -> None:
@@ -277,12 +300,12 @@ class VaultController:
             case vault_events.SnapshotRestored():
                 self._had_state = True
             case vault_events.SaveFinished():
-                order = self._save_order
+                command = self._save_order
                 # An earlier order may finish late.
-                if order is not None and (order.step, order.origin) == (event.step, event.origin):
+                if command is not None and (command.step, command.origin) == (event.step, event.origin):
                     self._report_saved(event.problem)
             case vault_events.VaultDied():
-                self._report_saved("the vault has died and its snapshots are lost")
+                self._report_saved("the vault died and its snapshots are lost")
                 self._orders.put(self._check)
             case vault_events.SetAsideFinished():
                 self._report_set_aside(event)
@@ -299,6 +322,7 @@ class VaultController:
         if frozen is not None and (vault_plan is None or frozen.generation == vault_plan.plan.generation):
             self._freeze(frozen)  # a plan is coming: report that the snapshots are lost
             return
+
         try:
             self._supervisor.living()
         except VaultError as error:
@@ -313,45 +337,56 @@ class VaultController:
             self._had_state = False
             self.keeping = None
             self._plans = _PlanOrders(self._context, self._supervisor)
-        note = self._context.state_dir / TOKEN_NAME
-        known = note.read_text() if note.exists() else ""
-        if self._supervisor.living().adopted and known != token:
+
+        token_path = self._context.state_dir / TOKEN_NAME
+        stored_token = token_path.read_text() if token_path.exists() else ""
+        if self._supervisor.living().adopted and stored_token != token:
             self._supervisor.end()
             self._supervisor.living()
-        if known == token:
+        if stored_token == token:
             return
-        draft = note.with_suffix(".new")
+
+        temp_path = token_path.with_suffix(".new")
         try:
-            draft.write_text(token)
-            draft.replace(note)
+            temp_path.write_text(token)
+            temp_path.replace(token_path)
         except OSError as error:
-            log.warning("%s can not be written (%s): if this agent is restarted, its vault begins empty", note, error)
+            log.warning(
+                "failed to write %s (%s); if this agent is restarted, it discards the snapshots on this node",
+                token_path,
+                error,
+            )
 
     def _freeze(self, frozen: _Frozen) -> None:
         has_files = durable_directory(self._context.policy) is not None
         lists_all = frozen.lists_all
-        holdings = replace(self._no_holdings(frozen.generation), is_partial=has_files and not lists_all)
+        inventory = replace(self._no_holdings(frozen.generation), is_partial=has_files and not lists_all)
         try:
             vault = self._supervisor.living()
-            holdings = self._with_copies(holdings, vault, vault.freeze(frozen.generation, lists_all=lists_all))
+            snapshots = vault.freeze(frozen.generation, lists_all=lists_all)
+            inventory = self._with_copies(inventory, vault, snapshots)
         except LmresError as error:
             self._report_problem(str(error))
-            unlisted = f"no vault can read the files: {error}" if has_files else ""
-            holdings = replace(holdings, problem=str(error), unlisted=unlisted)
-        self._reported, self._reported_vault = holdings, self._supervisor.vault
+            listing_error = ""
+            if has_files:
+                listing_error = f"no vault can read the checkpoint files: {error}"
+            inventory = replace(inventory, problem=str(error), unlisted=listing_error)
+
+        self._reported = inventory
+        self._reported_vault = self._supervisor.vault
         self._context.poke()
 
     def _report_listed(self) -> None:
         """Complete a report that was made before the files were listed, unless a plan was made without them."""
-        before = self._reported
+        previous = self._reported
         vault = self._supervisor.vault
-        if before is None or vault is None or not before.unlisted:
+        if previous is None or vault is None or not previous.unlisted:
             return
-        if before.generation < self._newest or not self._is_frozen(before.generation):
+        if previous.generation < self._newest or not self._is_frozen(previous.generation):
             return
-        holdings = self._with_copies(before, vault, vault.snapshots())
-        if self._reported is before:
-            self._reported = holdings
+        inventory = self._with_copies(previous, vault, vault.snapshots())
+        if self._reported is previous:
+            self._reported = inventory
             self._context.poke()
 
     def _with_copies(self, holdings: Holdings, vault: Vault, copies: tuple[Copy, ...]) -> Holdings:
@@ -370,18 +405,22 @@ class VaultController:
 
     def _set_aside(self, vault_plan: VaultPlan) -> None:
         context = self._context
-        directories = aside_directories(context.policy, f"{self._token[:8] or 'run'}-g{vault_plan.plan.generation}")
-        size = context.local_world_size
-        order = setting_aside(vault_plan, context.me.node_id, local_world_size=size, directories=directories)
-        if order is None:
+        run_prefix = self._token[:8] or "run"
+        directories = aside_directories(context.policy, f"{run_prefix}-g{vault_plan.plan.generation}")
+        local_world_size = context.local_world_size
+        command = setting_aside(
+            vault_plan, context.me.node_id, local_world_size=local_world_size, directories=directories
+        )
+        if command is None:
             return
+
         try:
-            self._supervisor.living().set_aside(order)
+            self._supervisor.living().set_aside(command)
         except LmresError as error:
             failure = vault_events.SetAsideFinished(
-                step=order.key.step,
-                origin=order.key.origin,
-                ranks=list(order.ranks),
+                step=command.key.step,
+                origin=command.key.origin,
+                ranks=list(command.ranks),
                 directory=directories[0],
                 problem=str(error),
             )
@@ -391,16 +430,22 @@ class VaultController:
         context = self._context
         key = Key(event.step, event.origin)
         directory = event.directory
-        folder = step_folder(run_folder(directory, context.vault_name(self._supervisor.group)), key)
-        context.events.emit("checkpoint_set_aside", self._newest, folder=str(folder), **asdict(event))
-        what = f"the state of step {key.step} ({ranks(event.ranks)})"
+        step_dir = step_folder(run_folder(directory, context.vault_name(self._supervisor.group)), key)
+        context.events.emit("checkpoint_set_aside", self._newest, folder=str(step_dir), **asdict(event))
+
+        subject = f"the state of step {key.step} ({ranks(event.ranks)})"
         if event.problem:
-            log.error("%s could not be set aside in files: %s", what, event.problem)
+            log.error("%s could not be set aside in files: %s", subject, event.problem)
         elif directory == durable_directory(context.policy):
-            log.warning("%s is set aside in %s", what, folder)
+            log.warning("%s is set aside in %s", subject, step_dir)
         else:
-            how = f"a job with --rdzv-id={context.run_id} continues from it if that is its checkpoint.durable.directory"
-            log.warning("%s is set aside in %s (%s)", what, directory, how)
+            log.warning(
+                "%s is set aside in %s (to resume from it, set checkpoint.durable.directory to this path and start a "
+                "job with --rdzv-id=%s)",
+                subject,
+                directory,
+                context.run_id,
+            )
 
     def _save(self, order: SaveStep) -> None:
         try:
@@ -413,18 +458,22 @@ class VaultController:
             self._report_saved(str(error))
 
     def _report_saved(self, problem: str) -> None:
-        order = self._save_order
+        command = self._save_order
         me = self._context.me
-        if order is not None and self.saved is None:
+        if command is not None and self.saved is None:
             self.saved = Saved(
                 generation=0,
                 node_id=me.node_id,
                 incarnation=me.incarnation,
-                step=order.step,
-                origin=order.origin,
+                step=command.step,
+                origin=command.origin,
                 problem=problem,
             )
             self._context.poke()
+
+    def _assign_if_running(self, vault_plan: VaultPlan) -> None:
+        if self._supervisor.vault is not None:
+            self._assign(vault_plan)
 
     def _assign(self, vault_plan: VaultPlan, *, may_retry: bool = True) -> None:
         """Order the vault to keep the states of this plan, with copies on the nodes that the plan allows."""
@@ -443,9 +492,13 @@ class VaultController:
 
     def _no_holdings(self, generation: int) -> Holdings:
         me = self._context.me
-        ever = self._had_state
-        group = self._supervisor.group
-        return Holdings(node_id=me.node_id, incarnation=me.incarnation, generation=generation, ever=ever, group=group)
+        return Holdings(
+            node_id=me.node_id,
+            incarnation=me.incarnation,
+            generation=generation,
+            ever=self._had_state,
+            group=self._supervisor.group,
+        )
 
     def _check(self) -> None:
         """Start a vault if there is none, otherwise update ``keeping``."""
@@ -457,29 +510,35 @@ class VaultController:
         status = self._supervisor.ask()
         if status is None:
             return  # ``ask`` has killed it, which leads to the event ``VaultDied``
+        self.keeping = self._summarize(status, step)
+
+    def _summarize(self, status: dict[str, Any], worker_step: int | None) -> VaultSummary:
         copies = status["copies"]
         durable = status["durable"]
-        safe = status["safe"]
-        newest = durable.get("newest")
-        verified = status.get("verified")
-        local = status["ranks"].values()
+        local_ranks = status["ranks"].values()
         budget = status.get("budget") or {}
+        peer_problems = (peer["problem"] for peer in copies["peers"].values() if peer["problem"])
+        choices = (IntervalChoice(**rank["choice"]) for rank in local_ranks)
+
+        safe_step = _step_of_key(status["safe"])
         lag = status.get("lag") or {}
-        problems = (peer["problem"] for peer in copies["peers"].values() if peer["problem"])
-        choices = (IntervalChoice(**rank["choice"]) for rank in local)
-        self.keeping = VaultSummary(
+        lag_steps = None
+        if lag and safe_step is not None:
+            lag_steps = max(lag["lag_steps"], (worker_step or 0) - safe_step)
+
+        return VaultSummary(
             memory_bytes=status["memory_bytes"],
             memory_limit_bytes=status["memory_limit_bytes"],
-            safe_step=None if safe is None else safe[0],
+            safe_step=safe_step,
             copies=copies["held"],
             copies_wanted=copies["wanted"],
-            durable_step=None if newest is None else newest[0],
-            verified_step=None if verified is None else verified[0],
+            durable_step=_step_of_key(durable.get("newest")),
+            verified_step=_step_of_key(status.get("verified")),
             replayed_share=status.get("replayed_share") if replays(self._context.policy) else None,
-            certified_step=None if status["anchor"] is None else status["anchor"][0],
-            interval_steps=max((rank["interval"] for rank in local), default=0),
+            certified_step=_step_of_key(status["anchor"]),
+            interval_steps=max((rank["interval"] for rank in local_ranks), default=0),
             interval_choice=max(choices, key=lambda choice: choice.steps, default=None),
-            overhead=max((rank["overhead"] for rank in local), key=waiting_share, default={}),
+            overhead=max((rank["overhead"] for rank in local_ranks), key=waiting_share, default={}),
             bytes_per_s=status["bytes_per_s"],
             least_copy_s=status["least_copy_s"],
             detour=self._supervisor.detour,
@@ -491,14 +550,21 @@ class VaultController:
             shortage=budget.get("reason", ""),
             safe_after_s=lag.get("safe_after_s"),
             lag_s=lag.get("lag_s"),
-            lag_steps=max(lag["lag_steps"], (step or 0) - safe[0]) if lag and safe is not None else None,
-            problem=str(durable.get("problem") or "; ".join(problems)),
+            lag_steps=lag_steps,
+            problem=str(durable.get("problem") or "; ".join(peer_problems)),
         )
 
     def _report_problem(self, reason: str) -> None:
         if reason != self._problem:
             self._problem = reason
             self._on_event(vault_events.OperationFailed(reason=reason))
+
+
+def _step_of_key(key: Sequence[int] | None) -> int | None:
+    if key is None:
+        return None
+    step, *_ = key
+    return step
 
 
 class _PlanOrders:
@@ -509,21 +575,24 @@ class _PlanOrders:
         self._supervisor = supervisor
         self._order: Prepare | None = None
         self._prepared: tuple[int, Vault | None] = (0, None)
-        self._first_vault: tuple[int, Vault | None] = (0, None)  # generation, and its first vault
+        self._assigned_generation = 0
+        self._first_vault: Vault | None = None  # of that generation
 
     def prepare(self, vault_plan: VaultPlan, *, on_demand: bool = False) -> None:
         """Order the vault to prepare the state that the plan restores."""
-        size = self._context.local_world_size
+        local_world_size = self._context.local_world_size
         replicas = self._context.policy.checkpoint.replicas
-        order = preparation(vault_plan, local_world_size=size, replicas=replicas)
-        if order is None:
+        command = preparation(vault_plan, local_world_size=local_world_size, replicas=replicas)
+        if command is None:
             return
-        if self._order is not None and self._order.generation == order.generation:
+        if self._order is not None and self._order.generation == command.generation:
             # Use what the first order knew of the snapshots: agents withdraw their reports when workers start.
-            order = replace(order, manifests=self._order.manifests, old=self._order.old, backups=self._order.backups)
-        self._order = order
+            command = replace(
+                command, manifests=self._order.manifests, old=self._order.old, backups=self._order.backups
+            )
+        self._order = command
         vault = self._supervisor.living()
-        vault.prepare(replace(order, on_demand=on_demand))
+        vault.prepare(replace(command, on_demand=on_demand))
         self._prepared = (vault_plan.plan.generation, vault)
 
     def assign(self, vault: Vault, vault_plan: VaultPlan) -> None:
@@ -531,16 +600,26 @@ class _PlanOrders:
         generation = vault_plan.plan.generation
         if self._prepared != (generation, vault):  # the vault was replaced, or the order did not reach it
             self.prepare(vault_plan, on_demand=True)
-        if self._first_vault[0] != generation:
-            self._first_vault = (generation, vault)
+        if self._assigned_generation != generation:
+            self._assigned_generation = generation
+            self._first_vault = vault
+
         other_groups = self._context.world_nodes(vault_plan.plan) // len(vault_plan.plan.active) - 1  # each has a copy
-        order = assignment(
+        command = assignment(
             vault_plan,
             self._context.me.node_id,
             local_world_size=self._context.local_world_size,
             replicas=max(1, self._context.policy.checkpoint.replicas - other_groups),
         )
-        vault.assign(replace(order, late=self._first_vault[1] is not vault))
+        vault.assign(replace(command, late=self._first_vault is not vault))
+
+
+def _worker_resume_mode(setting: str) -> Literal["auto", "env", "none"]:
+    if setting == "env":
+        return "env"
+    if setting == "none":
+        return "none"
+    return "auto"
 
 
 def worker_settings(context: AgentContext, plan: Plan) -> ResumeSettings:
@@ -549,13 +628,29 @@ def worker_settings(context: AgentContext, plan: Plan) -> ResumeSettings:
     durable = context.policy.checkpoint.durable
     interval = checkpoint.interval_steps
     resume = context.policy.workers.resume
-    repeats_difference = plan.failure_class == "silent_corruption" and not context.is_replica
-    exception = plan.cause.exception if plan.cause is not None else None
+    is_state_invalid = traits_of(plan.failure_class).voids_state and not plan.rehearsal
+
+    exception = None
+    setup_failed = False
+    mismatch_step = None
+    if plan.cause is not None:
+        exception = plan.cause.exception
+        setup_failed = plan.cause.in_set_up and exception is not None
+        if plan.failure_class == "silent_corruption" and not context.is_replica:
+            mismatch_step = plan.cause.step
+
+    finite_checks_since = 0
+    finite_checks_until = 0
+    if plan.troubles:
+        last_fault = plan.troubles[-1]
+        finite_checks_since = last_fault.since
+        finite_checks_until = last_fault.step
+
     return ResumeSettings(
         vault=str(context.state_dir / SOCKET_NAME),
         run_id=context.vault_name(plan.group),
         generation=plan.origin,
-        resume="env" if resume == "env" else "none" if resume == "none" else "auto",
+        resume=_worker_resume_mode(resume),
         resume_step=plan.recovery_step,
         interval_steps=interval if isinstance(interval, int) else 0,
         overhead_budget=checkpoint.overhead_budget,
@@ -573,10 +668,9 @@ def worker_settings(context: AgentContext, plan: Plan) -> ResumeSettings:
         adapter=context.policy.adapter,
         exact_only=resume == "exact",
         direct=plan.fallback.direct,
-        distrusts_log=(traits_of(plan.failure_class).voids_state and not plan.rehearsal)
-        or plan.repeats_abandoned_steps,
+        distrusts_log=is_state_invalid or plan.repeats_abandoned_steps,
         hides_own_checkpoints=exception is not None and OWN_CHECKPOINT_MOVED_DATA in exception.message,
-        has_set_up_failed=plan.cause is not None and plan.cause.in_set_up and plan.cause.exception is not None,
+        has_set_up_failed=setup_failed,
         is_rehearsal=bool(plan.rehearsal),
         is_new_job=plan.is_new_job,
         is_finished=bool(plan.is_finished),
@@ -587,10 +681,10 @@ def worker_settings(context: AgentContext, plan: Plan) -> ResumeSettings:
         on_nonfinite=context.policy.recovery.on_nonfinite,
         on_spike=context.policy.recovery.on_spike,
         nonfinite_timeout_s=context.policy.recovery.nonfinite_timeout_s,
-        program_causes_nonfinite=any(trouble.is_left_to_program for trouble in plan.troubles),
-        careful_since=plan.troubles[-1].since if plan.troubles else 0,
-        careful_until=plan.troubles[-1].step if plan.troubles else 0,
-        skipped=[each for each in plan.skipped if each[1] >= plan.recovery_step],
+        program_causes_nonfinite=any(fault.is_left_to_program for fault in plan.troubles),
+        careful_since=finite_checks_since,
+        careful_until=finite_checks_until,
+        skipped=[(first, last) for first, last in plan.skipped if last >= plan.recovery_step],
         compares_replicas=context.policy.detection.enabled,
-        differed_at_step=plan.cause.step if repeats_difference and plan.cause is not None else None,
+        differed_at_step=mismatch_step,
     )

@@ -9,6 +9,7 @@ import contextlib
 import os
 from collections.abc import Callable
 from dataclasses import dataclass
+from enum import IntEnum, auto
 from pathlib import Path
 from typing import Any, Literal
 
@@ -28,8 +29,19 @@ LEAST_SHARE = 1 / 8
 ASIDE_NAME = "lmres-set-aside"
 ASIDE_VARIABLE = "LMRES_SET_ASIDE_IN"
 """Names the folder in which ``ASIDE_NAME`` is made, in place of the working directory."""
-DETOUR = "copies use the network of the store: {}. Check checkpoint.copy_network and the links of this host"
-STAYS_OFF = "Training continues without protection; a new vault is tried from time to time, and with the next plan"
+DETOUR = (
+    "snapshots are replicated over the store's network instead of checkpoint.copy_network: {}. Check that setting and"
+    " this host's network links"
+)
+STAYS_OFF = "Training continues without protection; starting a vault is retried periodically and at the next restart"
+
+
+class _Outage(IntEnum):
+    """The severity of a loss of protection."""
+
+    NONE = auto()
+    TEMPORARY = auto()
+    INDEFINITE = auto()
 
 
 @dataclass(eq=False)
@@ -48,8 +60,7 @@ class VaultSupervisor:
         self.group: int | None = None
         """In ``mode: quorum``, the replica whose states the next vault keeps."""
         self._retry = Retry()
-        self._reported_loss = 0
-        """0: the state is protected; 1: reported as lost for a moment; 2: reported as lost until further notice."""
+        self._reported_loss = _Outage.NONE
         self._share = 1.0  # share of the memory that the policy allows
         self.detour = ""
         """Why the vault does not use ``checkpoint.copy_network``; empty if it does, or if there is none."""
@@ -69,41 +80,60 @@ class VaultSupervisor:
     def living(self) -> Vault:
         """Return a vault that works, starting one if needed. Raises VaultError if that fails."""
         vault = self._vault
-        if vault is None or self.ask() is None:
-            if vault is not None:
-                vault.release()
-            checkpoint = self._policy.checkpoint
-            detection = self._policy.detection
-            # A state that differs between replicas is held back if the policy acts on it.
-            compare: Literal["hold", "report"] = "hold" if detection.corruption.action == "replace" else "report"
-            directory = durable_directory(self._policy)
-            self._retry.started(now_ms())
-            options = VaultOptions(
-                run_id=self.context.vault_name(self.group),
-                node_id=self.context.me.node_id,
-                address=self.context.me.address,
-                memory_limit_fraction=self._share * checkpoint.memory_limit_fraction,
-                linger_s=LINGER_S,
-                durable_directory=directory,
-                durable_every=checkpoint.durable.interval_steps if directory is not None else None,
-                durable_every_s=checkpoint.durable.interval_s if directory is not None else None,
-                retention=Retention(newest=checkpoint.durable.keep, every=keep_every(self._policy)),
-                compare=compare if detection.enabled and not self.context.is_replica else "off",  # replicas compare
-                anchors=self._policy.keeps_older_snapshots,
-                keeps_calm=self._policy.recovery.on_spike == "skip",
-                anchors_in_files=self._policy.replay_keeps == "checkpoints",
-                secret_file=self.context.secret_file,
-                ports=self.context.ports,
-                copy_address=self._copy_address(),
-                copy_bytes_per_s=checkpoint.max_copy_gbps and checkpoint.max_copy_gbps * 1e9 / 8,
-            )
-            self._vault = vault = Vault.start(options, state_dir=self.context.state_dir, on_event=self._on_vault_event)
+        if vault is not None:
+            if self.ask() is not None:
+                return vault
+            vault.release()
+
+        directory = durable_directory(self._policy)
+        self._retry.started(now_ms())
+        options = self._build_options(directory)
+        vault = Vault.start(options, state_dir=self.context.state_dir, on_event=self._on_vault_event)
+        self._vault = vault
         return vault
 
+    def _build_options(self, directory: str | None) -> VaultOptions:
+        checkpoint = self._policy.checkpoint
+        copy_bytes_per_s = None
+        if checkpoint.max_copy_gbps is not None:
+            copy_bytes_per_s = checkpoint.max_copy_gbps * 1e9 / 8
+        return VaultOptions(
+            run_id=self.context.vault_name(self.group),
+            node_id=self.context.me.node_id,
+            address=self.context.me.address,
+            memory_limit_fraction=self._share * checkpoint.memory_limit_fraction,
+            linger_s=LINGER_S,
+            durable_directory=directory,
+            durable_every=checkpoint.durable.interval_steps if directory is not None else None,
+            durable_every_s=checkpoint.durable.interval_s if directory is not None else None,
+            retention=Retention(newest=checkpoint.durable.keep, every=keep_every(self._policy)),
+            compare=self._compare_mode(),
+            anchors=self._policy.keeps_older_snapshots,
+            keeps_calm=self._policy.recovery.on_spike == "skip",
+            anchors_in_files=self._policy.replay_keeps == "checkpoints",
+            secret_file=self.context.secret_file,
+            ports=self.context.ports,
+            copy_address=self._copy_address(),
+            copy_bytes_per_s=copy_bytes_per_s,
+        )
+
+    def _compare_mode(self) -> Literal["off", "hold", "report"]:
+        detection = self._policy.detection
+        if not detection.enabled or self.context.is_replica:  # replicas compare
+            return "off"
+        # A state that differs between replicas is held back if the policy acts on it.
+        if detection.corruption.action == "replace":
+            return "hold"
+        return "report"
+
     def _copy_address(self) -> str | None:
+        self.detour = ""
         network = self._policy.checkpoint.copy_network
-        address = None if network is None else networks.address_in(network)
-        self.detour = DETOUR.format(networks.absence(network)) if network is not None and address is None else ""
+        if network is None:
+            return None
+        address = networks.address_in(network)
+        if address is None:
+            self.detour = DETOUR.format(networks.absence(network))
         return address
 
     def ask(self) -> dict[str, Any] | None:
@@ -130,7 +160,7 @@ class VaultSupervisor:
 
     def has_none(self, why: VaultError) -> None:
         """Report that no vault could be started."""
-        self._report_loss(2, f"{why}. {STAYS_OFF}")
+        self._report_loss(_Outage.INDEFINITE, f"{why}. {STAYS_OFF}")
 
     def end(self, timeout_s: float = END_S) -> None:
         """End the vault process; its snapshots are lost."""
@@ -141,19 +171,21 @@ class VaultSupervisor:
     def _on_vault_event(self, event: vault_events.VaultEvent) -> None:
         match event:
             case vault_events.VaultDied():
-                why = self.why_killed(event.pid) if event.killed else ""
-                self._report_loss(1, f"{why or event.reason}. A new vault is started and training continues")
+                reason = event.reason
+                if event.killed:
+                    reason = self.why_killed(event.pid) or reason
+                self._report_loss(_Outage.TEMPORARY, f"{reason}. Starting a new vault; training continues")
                 if self._retry.is_hopeless(now_ms()):
-                    self._report_loss(2, f"{self._retry.starts} vaults have died in a row. {STAYS_OFF}")
+                    self._report_loss(_Outage.INDEFINITE, f"{self._retry.starts} vaults died in a row. {STAYS_OFF}")
             case vault_events.CopyNetworkFailed():
                 self.detour = DETOUR.format(event.reason)
-            case vault_events.FirstSnapshotSafe() if self._reported_loss:
-                self._reported_loss = 0
+            case vault_events.FirstSnapshotSafe() if self._reported_loss is not _Outage.NONE:
+                self._reported_loss = _Outage.NONE
                 reason = f"a new vault protects the state, from step {event.step} on"
                 self.on_event(vault_events.ProtectionResumed(reason=reason))
         self.on_event(event)
 
-    def _report_loss(self, level: int, reason: str) -> None:
+    def _report_loss(self, level: _Outage, reason: str) -> None:
         if level > self._reported_loss:
             self._reported_loss = level
             self.on_event(vault_events.VaultUnavailable(reason=reason))
@@ -181,11 +213,13 @@ def aside_directories(policy: Policy, name: str) -> tuple[str, ...]:
     ``name``: the same on all nodes, and different for each state, since unrelated runs may have the same id.
     """
     directory = durable_directory(policy)
-    found = [] if directory is None else [directory]
+    candidates = []
+    if directory is not None:
+        candidates.append(directory)
     with contextlib.suppress(OSError):  # the working directory may have been removed
-        found.append(str(Path(os.environ.get(ASIDE_VARIABLE, ""), ASIDE_NAME, name).absolute()))
+        candidates.append(str(Path(os.environ.get(ASIDE_VARIABLE, ""), ASIDE_NAME, name).absolute()))
     home = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")  # noqa: PTH111  (never raises)
-    return (*found, str(Path(home, ASIDE_NAME, name)))
+    return (*candidates, str(Path(home, ASIDE_NAME, name)))
 
 
 def replays(policy: Policy) -> int:

@@ -113,8 +113,10 @@ class WorkerGroup:
         self._context = context
         self._on_note = on_note
         self._on_error = on_error
-        given_s = given_shutdown_timeout_s()
-        self._grace_s = context.policy.workers.stop_grace_s if given_s is None else given_s
+        grace_s = given_shutdown_timeout_s()
+        if grace_s is None:
+            grace_s = context.policy.workers.stop_grace_s
+        self._grace_s = grace_s
         self._lock = threading.Lock()
         self.is_wrapped = False
         """Whether a process below a worker has ever made a step."""
@@ -138,7 +140,8 @@ class WorkerGroup:
             on_out_of_memory=on_out_of_memory,
             own_processes=own_processes,
         )
-        self._now = _Generation(0, 0, PauseCoordinator(context, self.monitor, 0, expected=0, restored_step=0))
+        pause = PauseCoordinator(context, self.monitor, generation=0, expected=0, restored_step=0)
+        self._now = _Generation(number=0, expected=0, pause=pause)
         self._own_checkpoints = OwnCheckpointWatch(context)
         self._device_memory = DeviceMemory()
         self._delivered = 0
@@ -202,25 +205,28 @@ class WorkerGroup:
     @property
     def alive(self) -> bool:
         """Whether a worker still runs or is being stopped."""
-        stopper = self._now.stop.thread
-        if stopper is not None and stopper.is_alive():
+        stop_thread = self._now.stop.thread
+        if stop_thread is not None and stop_thread.is_alive():
             return True
-        return any(w.exit_status() is None for w in self.monitor.workers())
+        return any(worker.exit_status() is None for worker in self.monitor.workers())
 
     @property
     def step(self) -> int | None:
         """The highest number of optimizer steps that a worker here has completed; None if unknown."""
-        return max((w.progress.step for w in self.current if w.reported.attached), default=None)
+        return max((worker.progress.step for worker in self.current if worker.reported.attached), default=None)
 
     @property
     def has_failure(self) -> bool:
         """Whether a worker has failed, even if torch can not see it yet."""
-        return any(w.failure or w.exit_status() for w in self.current)
+        return any(worker.failure or worker.exit_status() for worker in self.current)
 
     @property
     def have_stopped_themselves(self) -> bool:
         """Whether a program has left its loop by a clock, before the end of its training."""
-        return any(w.has_left_loop and w.reported.loop_end and w.reported.loop_end.is_stopped for w in self.current)
+        return any(
+            worker.has_left_loop and worker.reported.loop_end and worker.reported.loop_end.is_stopped
+            for worker in self.current
+        )
 
     @property
     def signalled(self) -> Signalled | None:
@@ -234,28 +240,29 @@ class WorkerGroup:
     @property
     def facts(self) -> tuple[object, ...]:
         """Records for the other agents."""
-        return (*self._own_checkpoints.facts, *self.faults.facts, *filter(None, (self.signalled, self.pause.paused)))
+        records = (*self._own_checkpoints.facts, *self.faults.facts, self.signalled, self.pause.paused)
+        return tuple(record for record in records if record is not None)
 
     @property
     def shown_facts(self) -> dict[str, str]:
         """What the workers have sent as ``WorkerFact``, by name. Values that differ between ranks are joined."""
-        values: dict[str, dict[str, None]] = {}
+        values_by_name: dict[str, list[str]] = {}
         for worker in self.current:
             for name, value in worker.reported.facts.items():
-                values.setdefault(plain_text(name), {})[plain_text(value)] = None
-        return {name: "; ".join(each) for name, each in values.items()}
+                values_by_name.setdefault(plain_text(name), []).append(plain_text(value))
+        return {name: "; ".join(dict.fromkeys(values)) for name, values in values_by_name.items()}
 
     def _should_run(self, worker: WorkerProcess) -> bool:
-        now = self._now
-        return worker.place.generation == now.number and now.state < GroupState.STOPPING
+        current = self._now
+        return worker.place.generation == current.number and current.state < GroupState.STOPPING
 
     # -- what torch sees ----------------------------------------------------------------------------------------------
 
     def _may_show(self, worker: WorkerProcess, status: int) -> bool:
-        now = self._now
-        if now.state is GroupState.HANDED_BACK or worker.place.generation != now.number:
+        current = self._now
+        if current.state is GroupState.HANDED_BACK or worker.place.generation != current.number:
             return True
-        return status == 0 and now.has_run_succeeded
+        return status == 0 and current.has_run_succeeded
 
     def show_success(self) -> None:
         """Let torch see that the workers have succeeded, because the whole run has."""
@@ -286,24 +293,25 @@ class WorkerGroup:
         Otherwise a worker that is writing a checkpoint may finish it first.
         """
         with self._lock:
-            now = self._now
-            stop = self._now.stop
-            if generation not in (None, now.number):
+            current = self._now
+            stop = current.stop
+            if generation not in (None, current.number):
                 return
-            now.state = max(now.state, GroupState.STOPPING)
-            save_s = 0.0 if at_once else self._context.policy.workers.save_grace_s
-            stop.saves_end_s = min(stop.saves_end_s, time.monotonic() + save_s)
-            workers = tuple(w for w in self.monitor.workers() if w.pid not in stop.cleaned)
+            current.state = max(current.state, GroupState.STOPPING)
+            save_grace_s = 0.0 if at_once else self._context.policy.workers.save_grace_s
+            stop.saves_end_s = min(stop.saves_end_s, time.monotonic() + save_grace_s)
+
+            workers = tuple(worker for worker in self.monitor.workers() if worker.pid not in stop.cleaned)
             if not workers or (stop.thread is not None and stop.thread.is_alive()):
                 return
-            work = functools.partial(self._stop, now, workers, at_once=at_once)
-            stop.thread = threading.Thread(target=work, name="lmres-stop", daemon=True)
+            run_stop = functools.partial(self._stop, current, workers, at_once=at_once)
+            stop.thread = threading.Thread(target=run_stop, name="lmres-stop", daemon=True)
             try:
                 stop.thread.start()
                 return
             except RuntimeError:  # the interpreter is shutting down and can not start threads
                 stop.thread = None
-        work()
+        run_stop()
 
     def _stop(self, now: _Generation, workers: tuple[WorkerProcess, ...], *, at_once: bool) -> None:
         try:
@@ -314,56 +322,64 @@ class WorkerGroup:
             self._await_release(now, report)
         except BaseException as error:
             self._on_error(error)
-        now.stop.cleaned |= {w.pid for w in workers}
+
+        now.stop.cleaned |= {worker.pid for worker in workers}
         now.stop.ended_ms = now_ms()
         now.stop.thread = None
         self.stop(generation=now.number, at_once=at_once)  # torch may have started another worker meanwhile
         self._context.poke()
 
     def _end_processes(self, stop: _Stop, workers: tuple[WorkerProcess, ...], *, at_once: bool) -> StopReport:
-        def let_saves_end() -> None:
+        def wait_for_saves() -> None:
             await_saves(workers, lambda: min(stop.saves_end_s, self._last_saves_end_s))
 
-        def is_printing(worker: WorkerProcess) -> bool:
+        def is_printing_traceback(worker: WorkerProcess) -> bool:
             return worker.reported.failed and not worker.reported.holding and worker.exit_status() is None
 
         if self.succeeded == self.generation and self._context.is_of_prefix:
             # As under the plain command, an upload or an evaluation may go on in the background.
             return StopReport(stopped=tuple(worker.pid for worker in workers), killed=(), unkillable=())
-        let_saves_end()
-        printed_by_s = time.monotonic() + TRACEBACK_S
-        while not at_once and any(map(is_printing, workers)) and time.monotonic() < printed_by_s:
+
+        wait_for_saves()
+        deadline_s = time.monotonic() + TRACEBACK_S
+        while not at_once and any(map(is_printing_traceback, workers)) and time.monotonic() < deadline_s:
             time.sleep(0.01)
+
         for worker in workers:
             worker.release()
         grace_s = 0.0 if at_once else self._grace_s
         report = stop_workers(
-            workers, grace_s, spare=self._context.guardian.pid or 0, on_late=let_saves_end, number=self._stop_signal
+            workers, grace_s, spare=self._context.guardian.pid or 0, on_late=wait_for_saves, number=self._stop_signal
         )
+
         if report.killed and not at_once:
             log.warning(
-                "workers did not end within %.1f s after %s and were killed: %s",
+                "workers did not exit within %.1f s after %s and were killed: pids %s",
                 grace_s,
                 self._stop_signal.name,
                 report.killed,
             )
         if report.unkillable:
-            text = "workers are still running after SIGKILL: %s; waiting for up to %.0f s"
-            log.error(text, report.unkillable, UNKILLABLE_S)
-            stop.killed_s = stop.killed_s or time.monotonic()
+            log.error(
+                "workers are still running after SIGKILL: pids %s; waiting for up to %.0f s",
+                report.unkillable,
+                UNKILLABLE_S,
+            )
+            if stop.killed_s is None:
+                stop.killed_s = time.monotonic()
         return report
 
     def _await_release(self, now: _Generation, report: StopReport) -> None:
         """Wait until the next workers can have the GPUs. A killed process below a wrapper may outlast its wrapper."""
 
-        def has_next() -> bool:
+        def may_restart() -> bool:
             return self._last_saves_end_s == math.inf and not now.has_run_succeeded
 
-        end_s = time.monotonic() + RELEASE_S
-        left = [process for process in map(read_process, report.unkillable) if process is not None]
-        while left and has_next() and time.monotonic() < end_s:
-            left = wait_gone(left, 0.1)
-        self._device_memory.await_free(max(0.0, end_s - time.monotonic()), has_next)
+        deadline_s = time.monotonic() + RELEASE_S
+        remaining = [process for process in map(read_process, report.unkillable) if process is not None]
+        while remaining and may_restart() and time.monotonic() < deadline_s:
+            remaining = wait_gone(remaining, 0.1)
+        self._device_memory.await_free(max(0.0, deadline_s - time.monotonic()), may_restart)
 
     @property
     def unkillable(self) -> tuple[int, ...]:
@@ -371,19 +387,19 @@ class WorkerGroup:
         killed_s = self._now.stop.killed_s
         if killed_s is None or time.monotonic() - killed_s < UNKILLABLE_S:
             return ()
-        return tuple(w.pid for w in self.monitor.workers() if w.exit_status() is None)
+        return tuple(worker.pid for worker in self.monitor.workers() if worker.exit_status() is None)
 
     def end_within(self, time_s: float) -> None:
         """Shorten the wait for checkpoints, now or later, so that a stop can be over within this time from now."""
-        end_s = time.monotonic() + time_s - self._grace_s
-        self._last_saves_end_s = min(self._last_saves_end_s, end_s)
+        deadline_s = time.monotonic() + time_s - self._grace_s
+        self._last_saves_end_s = min(self._last_saves_end_s, deadline_s)
 
     def join_stop(self, timeout_s: float) -> None:
         """Wait for the stop, because this agent ends. ``timeout_s`` includes the policy's grace period."""
         timeout_s += self._grace_s - self._context.policy.workers.stop_grace_s
         self.end_within(timeout_s - KILL_S)
-        if (stopper := self._now.stop.thread) is not None:
-            stopper.join(timeout_s)
+        if (stop_thread := self._now.stop.thread) is not None:
+            stop_thread.join(timeout_s)
 
     def deliver_signals(self, revision: int) -> None:
         """Let the programs have the signals that the workers hold back. ``revision``: that of the ``Delivery``."""
@@ -406,12 +422,12 @@ class WorkerGroup:
 
     def _note_started(self, settled: WorkerProcess | None = None) -> None:
         """End the start once all workers run and the processes that train are known, because events name them."""
-        now = self._now
-        now.unsettled -= {settled}
-        if now.started_ms is None and not now.unsettled and now.launched == now.expected:
-            now.started_ms = now_ms()
+        current = self._now
+        current.unsettled -= {settled}
+        if current.started_ms is None and not current.unsettled and current.launched == current.expected:
+            current.started_ms = now_ms()
             with self._lock:
-                now.state = max(now.state, GroupState.RUNNING)
+                current.state = max(current.state, GroupState.RUNNING)
             self._context.poke()
 
     def _reported(self, worker: WorkerProcess, message: messages.LinkMessage) -> None:
@@ -424,18 +440,29 @@ class WorkerGroup:
             case Settled():
                 self._note_started(worker)
             case AttachedBelow():
-                fields = {"pid": worker.training_pid, "wrapper_pid": worker.pid, "command": message.command}
-                self._context.events.emit("worker_attached", generation, rank=rank, **fields)
+                self._context.events.emit(
+                    "worker_attached",
+                    generation,
+                    rank=rank,
+                    pid=worker.training_pid,
+                    wrapper_pid=worker.pid,
+                    command=message.command,
+                )
             case messages.FirstStep():
                 self.faults.note_cold_start()
                 self._memory.note_first_step()
-                self.is_wrapped |= worker.attached is not None
+                if worker.attached is not None:
+                    self.is_wrapped = True
             case messages.AbortBuffer():
                 try:
                     worker.open_last_words(message.fd)
                 except OSError as error:
-                    text = "if rank %d aborts, its message will not be known: %s"
-                    log.info(text, rank, error, extra=of_rank(generation, rank))
+                    log.info(
+                        "if rank %d aborts, its error message may be missing from the failure report: %s",
+                        rank,
+                        error,
+                        extra=of_rank(generation, rank),
+                    )
             case messages.PauseAnswer() | messages.PauseLeft():
                 self.pause.worker_answered(worker, message)
             case messages.ProtectionLost():
@@ -448,7 +475,7 @@ class WorkerGroup:
                 self.faults.differs(worker, message, self.current)
             case messages.GotSignal() if self._should_run(worker):
                 if message.name != last_signal and message.name.startswith("SIG"):
-                    log.info("rank %d has received %s", rank, message.name, extra=of_rank(generation, rank))
+                    log.info("rank %d received %s", rank, message.name, extra=of_rank(generation, rank))
                 if message.is_held:
                     self._note_held(message.name)
             case messages.Crashed(is_early=False):
@@ -459,32 +486,37 @@ class WorkerGroup:
         self._on_note(worker, message)
 
     def _note_held(self, name: str) -> None:
-        now = self._now
+        current = self._now
         me = self._context.me
-        number = now.signalled.number + 1 if now.signalled is not None else 1
-        now.signalled = Signalled(
-            generation=now.number, node_id=me.node_id, incarnation=me.incarnation, number=number, name=name
+        number = 1
+        if current.signalled is not None:
+            number = current.signalled.number + 1
+        current.signalled = Signalled(
+            generation=current.number, node_id=me.node_id, incarnation=me.incarnation, number=number, name=name
         )
         self._context.poke()
 
     def _exited(self, worker: WorkerProcess, status: int, at_ms: int) -> None:
-        now = self._now
-        if worker.place.generation != now.number:
+        current = self._now
+        if worker.place.generation != current.number:
             return
         worker.reported.note_exit(status)
         self.faults.exited(worker, status, at_ms)
-        if status == 0 and worker in now.unsettled and not (worker.reported.attached or self.stopping):
-            self._reported(worker, not_attached(worker, f"the worker has ended without one. {WHO_ATTACHES}"))
+        if status == 0 and worker in current.unsettled and not (worker.reported.attached or self.stopping):
+            reason = f"the worker exited before a training process attached. {WHO_ATTACHES}"
+            self._reported(worker, not_attached(worker, reason))
         self._note_started(worker)
         if status != 0:
             self._keep_output(worker)
-        ended_well = [
-            w for w in self.current if w.reported.has_exited and w.exit_status() == 0 and not w.reported.signal
-        ]
-        ended_well = [w for w in ended_well if not self.faults.has_skipped_training(w)]
-        if len(ended_well) == now.expected and self._should_run(worker):
-            self.succeeded = now.number
+
+        succeeded_workers = list(filter(self._has_succeeded, self.current))
+        if len(succeeded_workers) == current.expected and self._should_run(worker):
+            self.succeeded = current.number
         self._context.poke()
+
+    def _has_succeeded(self, worker: WorkerProcess) -> bool:
+        exited_cleanly = worker.reported.has_exited and worker.exit_status() == 0 and not worker.reported.signal
+        return exited_cleanly and not self.faults.has_skipped_training(worker)
 
     def _keep_output(self, worker: WorkerProcess) -> None:
         if not self._now.has_run_succeeded:

@@ -52,8 +52,8 @@ class Detectors:
         """Start the health checks. Returns after the first check of the host, or after a limited time."""
         if not self.is_on:
             return
-        if why := corruption.why_not_compared(self._context.policy):
-            self._report_off(0, f"replicas are not compared, because {why}")
+        if reason := corruption.why_not_compared(self._context.policy):
+            self._report_off(0, f"replicas are not compared, because {reason}")
         self._health_monitor.start()
         self.round_trips.start()
 
@@ -97,22 +97,29 @@ class Detectors:
         context = self._context
         generation = self._worker_group.generation
         while not self._corruption.empty():
-            (at_ms, found), view = self._corruption.get(), context.agent.own
+            at_ms, event = self._corruption.get()
+            view = context.agent.own
             try:
                 plan = view.newest_plan()
-                if plan is None or plan.generation != generation or plan.origin != found.origin:
+                if plan is None or plan.generation != generation or plan.origin != event.origin:
                     continue  # the report belongs to an older generation
-                size, acts = context.local_world_size, context.policy.detection.corruption.action == "replace"
                 charges = corruption.charges(
-                    msgspec.to_builtins(found), view=view, plan=plan, me=context.me, local_world_size=size, replace=acts
+                    msgspec.to_builtins(event),
+                    view=view,
+                    plan=plan,
+                    me=context.me,
+                    local_world_size=context.local_world_size,
+                    replace=context.policy.detection.corruption.action == "replace",
                 )
                 for charge in charges:
                     self._worker_group.faults.add(charge.cause, at_ms, charge=charge)
             except Exception as error:  # an unexpected report must not end the agent
-                log.warning("a corruption report of the vault could not be processed: %r", found, exc_info=True)
+                log.warning(
+                    "failed to process a corruption report from the vault; ignoring it: %r", event, exc_info=True
+                )
                 if self._judge_works:
                     self._judge_works = False
-                    self._report_off(generation, f"a corruption report of the vault could not be processed: {error!r}")
+                    self._report_off(generation, f"failed to process a corruption report from the vault: {error!r}")
 
     def look(self, generation: int) -> None:
         """Another agent asked for a report on our workers."""
@@ -122,11 +129,11 @@ class Detectors:
     @property
     def facts(self) -> tuple[object, ...]:
         """Records for the other agents."""
+        hang_report = None
         if self._hang_monitor is not None:
             hang_report = self._hang_monitor.alarm.report
-        else:
-            hang_report = None
-        return tuple(filter(None, (self._health_monitor.record, hang_report, *self._pair_checks.facts)))
+        records = (self._health_monitor.record, hang_report, *self._pair_checks.facts)
+        return tuple(record for record in records if record is not None)
 
     @property
     def checked(self) -> Checked | None:

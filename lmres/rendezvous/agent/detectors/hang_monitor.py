@@ -21,6 +21,7 @@ import threading
 import time
 from collections.abc import Mapping
 from dataclasses import replace
+from typing import NamedTuple
 
 from lmres.rendezvous.agent.context import AgentContext, now_ms, of_rank, start_thread
 from lmres.rendezvous.agent.detectors.pause_notices import PauseNotices
@@ -34,7 +35,7 @@ from lmres.rendezvous.protocol.rounds import Outcome
 from lmres.rendezvous.workers.process import WorkerProcess
 from lmres.rendezvous.workers.proctree import read_process, send_signal
 from lmres.scout.consensus import ranks
-from lmres.scout.hangs.report import MAX_RECENT, MAX_STACK_LINES, HangReport, RankPace
+from lmres.scout.hangs.report import MAX_RECENT, MAX_STACK_LINES, HangReport, RankPace, WorkerObservation
 from lmres.scout.hangs.timeout import History, timeout_ms
 from lmres.scout.hangs.wait_graph import STATES, seconds
 from lmres.system.silence import Silence
@@ -42,8 +43,10 @@ from lmres.system.stacks import innermost
 
 log = logging.getLogger("lmres")
 
-AUTO_TURN_S, REPLICA_TURN_S = 1.0, 0.5
-"""Time between two checks with the automatic timeout, which is at least a minute. A frozen replica is found sooner."""
+AUTO_TURN_S = 1.0
+"""Time between two checks with the automatic timeout, which is at least a minute."""
+REPLICA_TURN_S = 0.5
+"""The same in quorum mode, where a frozen replica must be found sooner."""
 TURN_S = 0.25
 LEAST_TURN_S = 0.02
 FROZEN_TURN_MS = 300
@@ -59,14 +62,25 @@ LEAST_REPORT_BYTES = 32 << 10
 MAX_ALARM_BYTES = 4 << 20
 """The limit for the reports of all nodes together. Every agent reads all of them, so in a large run each one must be
 shorter. ``LEAST_REPORT_BYTES`` is enough for the process groups of eight workers."""
-_CUTS = (  # ever shorter reports: operations of a group, lines of a stack, with the groups' ranks, with the groups
-    (MAX_RECENT, MAX_STACK_LINES, True, True),
-    (8, 20, True, True),
-    (8, 20, False, True),
-    (4, 8, False, True),
-    (1, 3, False, True),
-    (1, 3, False, False),
-    (1, 0, False, False),
+
+
+class _ReportLimits(NamedTuple):
+    """How much detail a hang report keeps about each worker."""
+
+    recent_ops: int
+    stack_lines: int
+    keeps_ranks: bool
+    keeps_groups: bool
+
+
+_CUTS = (  # ever shorter reports
+    _ReportLimits(recent_ops=MAX_RECENT, stack_lines=MAX_STACK_LINES, keeps_ranks=True, keeps_groups=True),
+    _ReportLimits(recent_ops=8, stack_lines=20, keeps_ranks=True, keeps_groups=True),
+    _ReportLimits(recent_ops=8, stack_lines=20, keeps_ranks=False, keeps_groups=True),
+    _ReportLimits(recent_ops=4, stack_lines=8, keeps_ranks=False, keeps_groups=True),
+    _ReportLimits(recent_ops=1, stack_lines=3, keeps_ranks=False, keeps_groups=True),
+    _ReportLimits(recent_ops=1, stack_lines=3, keeps_ranks=False, keeps_groups=False),
+    _ReportLimits(recent_ops=1, stack_lines=0, keeps_ranks=False, keeps_groups=False),
 )
 
 
@@ -86,7 +100,9 @@ class HangMonitor:
         self.alarm = HangAlarm(context, plan.generation, history, nodes=len(plan.active))
         self.paces: tuple[RankPace, ...] = ()
         """Paces of the ranks on this node, since their start."""
-        self._slow_ranks = SlowRanks(context, worker_group, plan) if slot == 0 and not context.is_replica else None
+        self._slow_ranks: SlowRanks | None = None
+        if slot == 0 and not context.is_replica:
+            self._slow_ranks = SlowRanks(context, worker_group, plan)
         self._pause_notices = PauseNotices(plan.generation, history)
         self._is_in_epoch = True
         self._frozen: dict[int, Silence] = {}
@@ -108,11 +124,11 @@ class HangMonitor:
 
     def follow(self, outcome: Outcome) -> None:
         """Take from the records what this thread needs. Called by the control thread after each round."""
+        epoch = None
         if self._context.is_replica:
             epoch = self._context.agent.view.get(Epoch)
-        else:
-            epoch = None
         self._is_in_epoch = epoch is not None and outcome.group in epoch.slots
+
         plan = outcome.plan
         if self._slow_ranks is not None and plan is not None and plan.generation == self.generation:
             self._slow_ranks.offer(plan, self.paces)
@@ -125,19 +141,29 @@ class HangMonitor:
 
     def _fail(self, error: BaseException) -> None:
         if not self._over:
-            text = "hangs and stragglers are no longer detected in this generation: %r; training continues"
-            log.warning(text, error, exc_info=error)
-            self._emit("protection_off", reason=f"the watch has failed: {error!r}"[:500])
+            log.warning(
+                "hangs and stragglers are no longer detected in this generation: %r; training continues",
+                error,
+                exc_info=error,
+            )
+            self._emit("protection_off", reason=f"the hang monitor failed: {error!r}"[:500])
 
     def _run(self) -> None:
         self._emit("protection_armed", reason="watching")
-        setting = self._context.policy.detection.hang_timeout_s
-        auto_s = REPLICA_TURN_S if self._context.is_replica else AUTO_TURN_S
+        tick_s = self._tick_interval_s()
         while not self._over:
             self.turn(now_ms())
-            self._wake.wait(auto_s if setting == "auto" else max(LEAST_TURN_S, min(TURN_S, setting / 10)))
+            self._wake.wait(tick_s)
             self._wake.clear()
         self._learn_at_end()
+
+    def _tick_interval_s(self) -> float:
+        hang_timeout_s = self._context.policy.detection.hang_timeout_s
+        if hang_timeout_s != "auto":
+            return max(LEAST_TURN_S, min(TURN_S, hang_timeout_s / 10))
+        if self._context.is_replica:
+            return REPLICA_TURN_S
+        return AUTO_TURN_S
 
     def turn(self, at_ms: int) -> None:
         """Check all workers of this node once."""
@@ -146,22 +172,28 @@ class HangMonitor:
             self._learn_at_end()
         if worker_group.generation != self.generation:
             return
+
         is_replica = self._context.is_replica
         restores = self._plan.recovery_step > 0 or (is_replica and self._plan.from_generation > 0)
         for worker in worker_group.monitor.workers(self.generation):
-            new = WatchedWorker(worker, at_ms, self._history, restores=restores, is_replica=is_replica)
-            seen = self._seen.setdefault(worker.pid, new)
-            seen.look(at_ms, excused=worker_group.stopping or worker.reported.failed or worker.reported.holding)
-            seen.set_timeout(self._context.policy.detection.hang_timeout_s)
-            if not seen.excused:
-                worker.note_overdue(seen.overdue)
+            watched = self._seen.get(worker.pid)
+            if watched is None:
+                watched = WatchedWorker(worker, at_ms, self._history, restores=restores, is_replica=is_replica)
+                self._seen[worker.pid] = watched
+            is_exempt = worker_group.stopping or worker.reported.failed or worker.reported.holding
+            watched.look(at_ms, excused=is_exempt)
+            watched.set_timeout(self._context.policy.detection.hang_timeout_s)
+            if not watched.excused:
+                worker.note_overdue(watched.overdue)
                 if is_replica:
                     self._end_if_frozen(worker, at_ms)
-                self._pause_notices.update(seen)
-                self._report_unwatched(seen, at_ms)
+                self._pause_notices.update(watched)
+                self._report_unwatched(watched, at_ms)
         if worker_group.stopping:
             return
-        self.paces = tuple(p for s in self._seen.values() if not s.ended and (p := s.pace) is not None)
+
+        paces = [watched.pace for watched in self._seen.values() if not watched.ended]
+        self.paces = tuple(pace for pace in paces if pace is not None)
         self.alarm.update(self._seen, at_ms)
         if self._slow_ranks is not None:
             self._slow_ranks.judge(at_ms)
@@ -170,8 +202,8 @@ class HangMonitor:
         """Learn from an alarm that lasts until the workers are stopped: they may have been slow, not stuck."""
         if not self._learned:
             self._learned = True
-            for seen in self._seen.values():
-                seen.learn_from_alarm()
+            for watched in self._seen.values():
+                watched.learn_from_alarm()
 
     def _end_if_frozen(self, worker: WorkerProcess, at_ms: int) -> None:
         """Kill a worker of a replica that is stopped (SIGSTOP, a debugger) for ``heartbeat.timeout_s``.
@@ -182,27 +214,32 @@ class HangMonitor:
         here. Their exit explains nothing, so the plan asks for a report. Half of the time is enough then.
         """
         process = read_process(worker.training_pid)
-        place = worker.place
+        identity = worker.place
         if process is None or process.state not in "Tt":
             self._frozen.pop(worker.pid, None)
             return
+
         limit_ms = self._context.policy.heartbeat.timeout_s * 1000
-        new = Silence(limit_ms=limit_ms, turn_ms=FROZEN_TURN_MS, looked_ms=at_ms)
-        silence = self._frozen.setdefault(worker.pid, new)
-        is_over = silence.is_over(at_ms) or (self.alarm.asked.is_set() and 2 * silence.silent_ms >= limit_ms)
-        if self._is_in_epoch or not is_over:
+        if worker.pid not in self._frozen:
+            self._frozen[worker.pid] = Silence(limit_ms=limit_ms, turn_ms=FROZEN_TURN_MS, looked_ms=at_ms)
+        timer = self._frozen[worker.pid]
+        is_expired = timer.is_over(at_ms)
+        if not is_expired and self.alarm.asked.is_set():
+            is_expired = 2 * timer.silent_ms >= limit_ms
+        if self._is_in_epoch or not is_expired:
             return
-        detail = f"its process {STATES[process.state]}, without progress for {seconds(silence.silent_ms)}"
+
+        detail = f"its process {STATES[process.state]}, without progress for {seconds(timer.silent_ms)}"
         cause = replace(
             self._context.cause("hang", detail),
-            rank=place.rank,
-            local_rank=place.local_rank,
+            rank=identity.rank,
+            local_rank=identity.local_rank,
             pid=process.pid,
             step=worker.progress.step if worker.reported.attached else None,
-            detect_ms=silence.silent_ms,
+            detect_ms=timer.silent_ms,
         )
         worker.reported.note_fault()
-        self._worker_group.faults.add(cause, at_ms - silence.silent_ms, generation=place.generation)
+        self._worker_group.faults.add(cause, at_ms - timer.silent_ms, generation=identity.generation)
         send_signal(process, signal.SIGKILL)
 
     def _report_unwatched(self, seen: WatchedWorker, at_ms: int) -> None:
@@ -210,18 +247,17 @@ class HangMonitor:
             return
         reported = seen.worker.reported
         if seen.problem and reported.attached:
-            self._report_off_once(seen, "page", f"its progress page can not be used: {seen.problem}")
+            self._report_off_once(seen, "page", f"its progress cannot be read from shared memory: {seen.problem}")
         elif reported.unwatched:
-            self._report_off_once(seen, "watch", f"its progress can not be recorded: {reported.unwatched}")
+            self._report_off_once(seen, "watch", f"its progress cannot be recorded: {reported.unwatched}")
         elif reported.attached and reported.unwatched is None and at_ms - seen.began_ms > UNARMED_MS:
-            hands_off = self._plan.fallback.hands_off
-            if hands_off:
-                why = "it runs without protection"
+            if self._plan.fallback.hands_off:
+                reason = "it runs without protection"
             else:
-                why = "the program has not imported torch"
-            self._report_off_once(seen, "torch", f"{why}, so its progress is unknown")
+                reason = "the program has not imported torch"
+            self._report_off_once(seen, "torch", f"{reason}, so its progress is unknown")
         elif seen.in_exit_handlers and seen.quiet.quiet_ms >= seen.timeout_ms:
-            self._report_off_once(seen, "exit", "its program has ended; the run waits for its threads or exit handlers")
+            self._report_off_once(seen, "exit", "its program finished; the run waits for its threads or exit handlers")
 
     def _report_off_once(self, seen: WatchedWorker, what: str, reason: str) -> None:
         if (seen.worker.pid, what) not in self._reported_off:
@@ -253,50 +289,57 @@ class HangAlarm:
         """Publish a report if the alarm has changed or another agent has asked. ``seen``: the workers, by pid."""
         # Each silent rank, and how many of its timeouts have passed: a change in either is published.
         alarm = tuple(
-            (s.worker.place.rank, s.quiet.quiet_ms // max(1, s.timeout_ms)) for s in seen.values() if s.overdue
+            (watched.worker.place.rank, watched.quiet.quiet_ms // max(1, watched.timeout_ms))
+            for watched in seen.values()
+            if watched.overdue
         )
-        asked = self.asked.is_set() and at_ms - self._reported_ms >= ANSWER_MS
-        if not asked and alarm == self._alarm:
+        is_requested = self.asked.is_set() and at_ms - self._reported_ms >= ANSWER_MS
+        if not is_requested and alarm == self._alarm:
             return
-        self._log_change([each for each in seen.values() if each.overdue])
+
+        self._log_change([watched for watched in seen.values() if watched.overdue])
         self._alarm = alarm
         self.asked.clear()
         self._publish(seen, at_ms, alarm=bool(alarm))
 
     def _log_change(self, overdue: list[WatchedWorker]) -> None:
         """Log that an alarm begins or ends. Waiting for other ranks is normal while those evaluate or save."""
-        stuck = [each.worker.place.rank for each in overdue if not each.waits_for_ranks]
-        if stuck and not self._has_warned:
-            log.warning("no progress on %s; asking what all ranks are doing", ranks(stuck))
+        stuck_ranks = [watched.worker.place.rank for watched in overdue if not watched.waits_for_ranks]
+        if stuck_ranks and not self._has_warned:
+            log.warning("no progress on %s; inspecting all ranks for a hang", ranks(stuck_ranks))
             self._has_warned = True
-        elif overdue and not stuck and not self._has_logged_wait:
-            waiting = ranks([each.worker.place.rank for each in overdue])
-            log.info("long wait for other ranks on %s; asking what all ranks are doing", waiting)
+        elif overdue and not stuck_ranks and not self._has_logged_wait:
+            waiting_ranks = ranks([watched.worker.place.rank for watched in overdue])
+            log.info("long wait for other ranks on %s; inspecting all ranks for a hang", waiting_ranks)
             self._has_logged_wait = True
         elif self._has_warned and not overdue:
-            log.info("the ranks on this node make progress again")
+            log.info("the ranks on this node are making progress again")
             self._has_warned = False
 
     def _publish(self, seen: Mapping[int, WatchedWorker], at_ms: int, *, alarm: bool) -> None:
-        end_s = time.monotonic() + STACKS_S
-        stacks = {pid: each.stack(end_s - time.monotonic()) for pid, each in seen.items()}
-        base_ms = timeout_ms(self._context.policy.detection.hang_timeout_s, self._history)
-        overdue = [s.timeout_ms for s in seen.values() if s.overdue]
+        deadline_s = time.monotonic() + STACKS_S
+        stacks = {pid: watched.stack(deadline_s - time.monotonic()) for pid, watched in seen.items()}
+        default_timeout_ms = timeout_ms(self._context.policy.detection.hang_timeout_s, self._history)
+        expired_timeouts_ms = [watched.timeout_ms for watched in seen.values() if watched.overdue]
+        observations = [watched.observation(at_ms, stacks[pid]) for pid, watched in seen.items()]
+
+        number = 1
+        if self.report is not None:
+            number = self.report.number + 1
         me = self._context.me
-        observations = [s.observation(at_ms, stacks[pid]) for pid, s in seen.items()]
-        self.report = _fitting(
-            HangReport(
-                generation=self._generation,
-                node_id=me.node_id,
-                incarnation=me.incarnation,
-                number=self.report.number + 1 if self.report is not None else 1,
-                alarm=alarm,
-                timeout_ms=min(overdue, default=base_ms),
-                workers=tuple(sorted(observations, key=lambda w: w.rank)),
-                auto=self._context.policy.detection.hang_timeout_s == "auto",
-            ),
-            max(LEAST_REPORT_BYTES, min(MAX_REPORT_BYTES, MAX_ALARM_BYTES // self._nodes)),
+        full_report = HangReport(
+            generation=self._generation,
+            node_id=me.node_id,
+            incarnation=me.incarnation,
+            number=number,
+            alarm=alarm,
+            timeout_ms=min(expired_timeouts_ms, default=default_timeout_ms),
+            workers=tuple(sorted(observations, key=lambda observation: observation.rank)),
+            auto=self._context.policy.detection.hang_timeout_s == "auto",
         )
+
+        max_bytes = max(LEAST_REPORT_BYTES, min(MAX_REPORT_BYTES, MAX_ALARM_BYTES // self._nodes))
+        self.report = _fitting(full_report, max_bytes)
         self._reported_ms = at_ms
         self._context.poke()
 
@@ -307,16 +350,21 @@ def _fitting(hang_report: HangReport, most_bytes: int = MAX_REPORT_BYTES) -> Han
     The oldest operations and the outermost frames are removed first, then the ranks of groups, the groups, the stacks.
     """
 
-    for marks, lines, has_ranks, has_groups in _CUTS:
-        workers = []
-        for worker in hang_report.workers:
-            groups = [replace(g, recent=g.recent[-marks:], ranks=g.ranks if has_ranks else ()) for g in worker.groups]
-            if lines:
-                stack = tuple(line[:300] for line in innermost(worker.stack, lines))
-            else:
-                stack = ()
-            workers.append(replace(worker, groups=tuple(groups) if has_groups else (), stack=stack))
-        cut = replace(hang_report, workers=tuple(workers))
-        if len(encode(cut)) <= most_bytes:
+    for limits in _CUTS:
+        workers = tuple(_truncate_observation(worker, limits) for worker in hang_report.workers)
+        truncated = replace(hang_report, workers=workers)
+        if len(encode(truncated)) <= most_bytes:
             break
-    return cut
+    return truncated
+
+
+def _truncate_observation(worker: WorkerObservation, limits: _ReportLimits) -> WorkerObservation:
+    groups = []
+    if limits.keeps_groups:
+        for group in worker.groups:
+            group_ranks = group.ranks if limits.keeps_ranks else ()
+            groups.append(replace(group, recent=group.recent[-limits.recent_ops :], ranks=group_ranks))
+    stack = []
+    if limits.stack_lines:
+        stack = [line[:300] for line in innermost(worker.stack, limits.stack_lines)]
+    return replace(worker, groups=tuple(groups), stack=tuple(stack))

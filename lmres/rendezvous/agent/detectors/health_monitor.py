@@ -40,8 +40,10 @@ FIRST_S = 10.0
 CLOSE_S = 2.0
 OF_PLAN = "+plan"
 """Stands for the node that has asked, in the ring of a plan. No node has such an id."""
-INTERVALS = {True: 120, False: 12}
-"""Health intervals between two checks of a standby, by whether it has passed the last."""
+RECHECK_INTERVALS = 120
+"""Health intervals until a standby is checked again after it passed."""
+RETRY_INTERVALS = 12
+"""Health intervals until a standby is checked again after a failed or inconclusive check."""
 NEWCOMER_MS = 60_000
 """A node takes its slot unchecked after this time, which is less than the others wait for it."""
 RECONNECTS = 2
@@ -96,7 +98,7 @@ class HealthMonitor:
     def set_pair_fault(self, fault: str) -> None:
         """Add the verdict of a check with other hosts: what is wrong with this one, or ""."""
         if fault and not self._pair_fault:
-            log.warning("this host is unfit for training: %s", fault)
+            log.warning("this host is unhealthy: %s", fault)
             self._was_unfit = True
         self._pair_fault = fault
 
@@ -140,9 +142,11 @@ class HealthMonitor:
                 self._first_round.set()
 
     def _report_armed(self, readings: list[Reading]) -> None:
-        checks = sorted(r.check for r in readings if r.status != "skipped")
-        without = "; ".join(f"without {r.check} ({r.found})" for r in readings if r.status == "skipped")
-        reason = f"every {self._settings.interval_s:g} s{without and f', {without}'}"
+        checks = sorted(reading.check for reading in readings if reading.status != "skipped")
+        skipped = [reading for reading in readings if reading.status == "skipped"]
+        reason = f"every {self._settings.interval_s:g} s"
+        if skipped:
+            reason += ", " + "; ".join(f"without {reading.check} ({reading.found})" for reading in skipped)
         self._emit("protection_armed", adapter="health", parts=checks, reason=reason)
         log.debug("health of this host: checking %s %s", ", ".join(checks), reason)
 
@@ -154,27 +158,31 @@ class HealthMonitor:
                 self._report(message)
         if fitness == self._fitness:
             return
+
         self._fitness = fitness
-        self._was_unfit = self._was_unfit or not fitness.fit
         if fitness.fit:
-            log.info("this host is fit for training again")
+            log.info("this host is healthy again")
         else:
-            log.warning("this host is unfit for training: %s", fitness.reason)
+            self._was_unfit = True
+            log.warning("this host is unhealthy: %s", fitness.reason)
         self._context.poke()
 
     def _report(self, message: HealthMessage) -> None:
         if message.kind == "warning":
             log.warning("health of this host: %s", message.text)
             self._emit("health_warning", check=message.check, detail=message.text)
-            return
-        is_off = message.kind == "skipped"
-        state = "is not checked" if is_off else "is checked again"
-        log.warning("health of this host: %s %s: %s", message.check, state, message.text)
-        event = "protection_off" if is_off else "protection_armed"
-        self._emit(event, adapter="health", parts=[message.check], reason=message.text)
+        elif message.kind == "skipped":
+            log.warning("health of this host: %s is not checked: %s", message.check, message.text)
+            self._emit("protection_off", adapter="health", parts=[message.check], reason=message.text)
+        else:
+            log.warning("health of this host: %s is checked again: %s", message.check, message.text)
+            self._emit("protection_armed", adapter="health", parts=[message.check], reason=message.text)
 
     def _fail(self, error: BaseException) -> None:
-        log.warning("the health of this host is no longer checked: the watch failed", exc_info=error)
+        log.warning(
+            "the health monitor failed; this host is no longer checked until the next restart of the workers",
+            exc_info=error,
+        )
         self._emit("protection_off", adapter="health", parts=["health"], reason=repr(error))
         self._first_round.set()
 
@@ -198,11 +206,14 @@ class PairChecks:
         self._due_ms = 0
         self._is_trusted = False
         self._cleared = 0
-        self._holding = (0, 0)
-        """The generation for which the own check runs, and until when it may."""
+        self._check_generation = 0
+        """The generation whose start waits for this node's check."""
+        self._check_deadline_ms = 0
         self._failed_in = 0
-        self._stalled: tuple[object, int] = (None, 0)
-        """The replicas and this node's step, and the epoch since which both are the same."""
+        self._last_progress: object = None
+        """The replicas and this node's step."""
+        self._stalled_since_epoch = 0
+        """The epoch since which ``_last_progress`` is unchanged."""
 
     @property
     def facts(self) -> tuple[PairCheck, ...]:
@@ -211,8 +222,8 @@ class PairChecks:
     @property
     def state(self) -> Checked:
         running = [check for check in self._records.values() if not check.record.is_done]
-        wanted = tuple((check.record.node_id, name) for check in running for name in check.partners)
-        return Checked(is_trusted=self._is_trusted, generation=self._cleared, wanted=wanted)
+        pairs = tuple((check.record.node_id, partner) for check in running for partner in check.partners)
+        return Checked(is_trusted=self._is_trusted, generation=self._cleared, wanted=pairs)
 
     def follow(self, outcome: Outcome) -> None:
         view = self._agent.view
@@ -220,70 +231,92 @@ class PairChecks:
         if plan is None or outcome.standing == "ended":
             self.close(0)
             return
+
         self._serve_others()
-        own = self._own
-        is_open = (
-            own is not None and own.record.ring and not own.record.is_done
-        )  # the ring of a plan ends with that plan
-        if own is not None and is_open and len(view.live_among(own.partners)) < len(own.partners):
-            self._drop_own()  # a node that was asked is gone
+        self._cancel_if_partner_lost()
         if outcome.slot is not None and plan.generation not in (self._cleared, self._failed_in):
             self._before_start(plan)
         elif outcome.slot is not None:
             self._beside_workers(plan.generation)
         else:
             self._as_standby(is_standby=outcome.standing == "standby")
-        for asker, check in self._records.items():
-            check.see(view.get(PairCheck, asker, name) for name in check.partners)
+        for requester, check in self._records.items():
+            check.see(view.get(PairCheck, requester, partner) for partner in check.partners)
 
     def close(self, wait_s: float = CLOSE_S) -> None:
         for check in self._records.values():
             check.cancel(wait_s)
 
+    def _cancel_if_partner_lost(self) -> None:
+        check = self._own
+        if check is None or not check.record.ring or check.record.is_done:  # the ring of a plan ends with that plan
+            return
+        if len(self._agent.view.live_among(check.partners)) < len(check.partners):
+            self._drop_own()
+
     def _serve_others(self) -> None:
         view = self._agent.view
-        me = self._agent.me.node_id
-        asking = view.derived("pair checks", self._asking)
-        for asker in self._records.keys() - {me, OF_PLAN}:
-            if asker not in asking or asking[asker].token != self._records[asker].record.token:
-                self._records.pop(asker).cancel()
-        served = sum(not check.record.is_done for check in self._records.values())
-        for asker in sorted(asking.keys() - self._records.keys())[: max(0, MAX_SERVED - served)]:
-            record = PairCheck(node_id=asker, by=me, token=asking[asker].token)
-            self._records[asker] = RingCheck(record, asking[asker].ring, self._host, gpus=None, poke=self._context.poke)
+        node_id = self._agent.me.node_id
+        requests = view.derived("pair checks", self._asking)
+        for requester in self._records.keys() - {node_id, OF_PLAN}:
+            if requester not in requests or requests[requester].token != self._records[requester].record.token:
+                self._records.pop(requester).cancel()
+
+        running = [check for check in self._records.values() if not check.record.is_done]
+        capacity = max(0, MAX_SERVED - len(running))
+        new_requesters = sorted(requests.keys() - self._records.keys())
+        for requester in new_requesters[:capacity]:
+            request = requests[requester]
+            record = PairCheck(node_id=requester, by=node_id, token=request.token)
+            self._records[requester] = RingCheck(record, request.ring, self._host, gpus=None, poke=self._context.poke)
 
     def _asking(self) -> dict[str, PairCheck]:
         """Return the open requests of other nodes for this one as their partner."""
         view = self._agent.view
-        me = self._agent.me.node_id
-        found = (each for _, each in view.under(PairCheck) if each.by != me and me in each.ring and not each.is_done)
-        begun = (each for each in found if each.partner or each.results)  # its product may take long
-        return {each.node_id: each for each in begun if view.live_among([each.node_id])}
+        node_id = self._agent.me.node_id
+        requests = {}
+        for _, check in view.under(PairCheck):
+            if check.by == node_id or node_id not in check.ring or check.is_done:
+                continue
+            has_started = check.partner or check.results  # its product may take long
+            if has_started and view.live_among([check.node_id]):
+                requests[check.node_id] = check
+        return requests
 
     def _as_standby(self, *, is_standby: bool) -> None:
-        own = self._own
-        if own is not None and own.record.node_id == OF_PLAN:
+        check = self._own
+        if check is not None and check.record.node_id == OF_PLAN:
             self._drop_own()
-        elif own is not None and own.record.is_done:
-            self._conclude(own)
-            if own.fault is not None:
-                self._health.set_pair_fault(own.fault)
+        elif check is not None and check.record.is_done:
+            self._conclude(check)
+            if check.fault is not None:
+                self._health.set_pair_fault(check.fault)
             interval_s = self._context.policy.detection.health.interval_s
-            self._due_ms = now_ms() + round(1000 * interval_s * INTERVALS[own.fault == ""])
+            has_passed = check.fault == ""
+            intervals = RECHECK_INTERVALS if has_passed else RETRY_INTERVALS
+            self._due_ms = now_ms() + round(1000 * interval_s * intervals)
+
         if self._own is None and is_standby and now_ms() >= self._due_ms:
             self._ask_for_partners()
 
     def _before_start(self, plan: Plan) -> None:
         generation = plan.generation
-        self._is_trusted = self._is_trusted or not plan.from_generation  # nothing is checked before the first start
+        if not plan.from_generation:  # nothing is checked before the first start
+            self._is_trusted = True
         if self.state.allows(plan):
             self._clear(generation)
             return
-        if self._holding[0] != generation:
-            self._holding = generation, now_ms() + (CHECK_MS - NEWCOMER_MS if plan.checks_hosts else NEWCOMER_MS)
+
+        if self._check_generation != generation:
+            self._check_generation = generation
+            if plan.checks_hosts:
+                self._check_deadline_ms = now_ms() + CHECK_MS - NEWCOMER_MS
+            else:
+                self._check_deadline_ms = now_ms() + NEWCOMER_MS
             if plan.checks_hosts or (self._own is not None and self._own.record.node_id == OF_PLAN):
                 self._drop_own()
-        if now_ms() >= self._holding[1]:
+
+        if now_ms() >= self._check_deadline_ms:
             self._clear(generation)
         elif self._own is not None and self._own.record.is_done:
             may_shrink = self._context.is_replica or self._context.policy.recovery.on_no_standby == "shrink"
@@ -303,15 +336,22 @@ class PairChecks:
     def _beside_workers(self, generation: int) -> None:
         """Check this host if the same replicas keep connecting without a step."""
         epoch = self._agent.view.get(Epoch)
-        own = self._own
+        check = self._own
         if epoch is None or generation == self._failed_in:
             return
-        state = tuple(member.life for member in epoch.members), self._workers.step
-        if state != self._stalled[0] or own is not None:
-            self._stalled = state, epoch.number
-        if own is not None and own.record.is_done and (fault := self._conclude(own)):
+
+        incarnations = tuple(member.life for member in epoch.members)
+        progress = (incarnations, self._workers.step)
+        if progress != self._last_progress or check is not None:
+            self._last_progress = progress
+            self._stalled_since_epoch = epoch.number
+
+        fault = None
+        if check is not None and check.record.is_done:
+            fault = self._conclude(check)
+        if fault:
             self._report(fault, generation)
-        elif epoch.number >= self._stalled[1] + RECONNECTS and self._workers.alive:
+        elif epoch.number >= self._stalled_since_epoch + RECONNECTS and self._workers.alive:
             if self._health.port_fault and candidates(self._agent.own):  # no step comes after which it could leave
                 self._report(self._health.port_fault, generation)
             else:
@@ -333,11 +373,13 @@ class PairChecks:
     def _conclude(self, own: RingCheck) -> str | None:
         self._own = None
         self._is_trusted = not own.fault
-        pairs = [
-            {"partner": name, "backend": "nccl" if each.devices else "gloo"}
-            | {"bytes_per_s": each.bytes_per_s, "error": each.error}
-            for name, each in own.record.results.items()
-        ]
+
+        pairs = []
+        for partner, result in own.record.results.items():
+            backend = "nccl" if result.devices else "gloo"
+            pairs.append(
+                {"partner": partner, "backend": backend, "bytes_per_s": result.bytes_per_s, "error": result.error}
+            )
         if own.fault is None:
             verdict = "inconclusive"
         elif own.fault:
@@ -358,25 +400,27 @@ class PairChecks:
         """Only deciders read such a request. Nodes with a slot come first, since their links are known to work."""
         view = self._agent.view
         me = self._agent.me
-        plan = self._agent.view.newest_plan()
+        plan = view.newest_plan()
         self._count += 1
         token = f"{me.incarnation}.{self._count}"
+
+        active = set()
         if plan is not None:
             active = {node.node_id for node in plan.active}
-        else:
-            active = set()
-        others = (n for n in self._agent.cache.deciders() if n != me.node_id)
-        usable = [n for n in others if view.unfit_reason(n) is None and view.quarantine_reason(n) is None]
-        usable.sort(key=lambda n: (n not in active, zlib.crc32(f"{n} {token}".encode())))
+        other_deciders = (node_id for node_id in self._agent.cache.deciders() if node_id != me.node_id)
+        usable = [
+            node_id
+            for node_id in other_deciders
+            if view.unfit_reason(node_id) is None and view.quarantine_reason(node_id) is None
+        ]
+        usable.sort(key=lambda node_id: (node_id not in active, zlib.crc32(f"{node_id} {token}".encode())))
         self._begin(me.node_id, token, (me.node_id, *usable[:2]))
 
     def _begin(self, asker: str, token: str, ring: tuple[str, ...]) -> None:
-        record = PairCheck(node_id=asker, by=self._agent.me.node_id, token=token, ring=() if asker == OF_PLAN else ring)
-        self._own = self._records[asker] = RingCheck(
-            record,
-            ring,
-            self._host,
-            gpus=0 if self._workers.alive else self._context.local_world_size,
-            shares_gpus=asker == OF_PLAN,
-            poke=self._context.poke,
+        is_plan_check = asker == OF_PLAN
+        record = PairCheck(node_id=asker, by=self._agent.me.node_id, token=token, ring=() if is_plan_check else ring)
+        free_gpus = 0 if self._workers.alive else self._context.local_world_size
+        self._own = RingCheck(
+            record, ring, self._host, gpus=free_gpus, shares_gpus=is_plan_check, poke=self._context.poke
         )
+        self._records[asker] = self._own

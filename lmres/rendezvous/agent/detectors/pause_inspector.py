@@ -61,17 +61,27 @@ class PauseInspector:
         if quiet_ms < self._due_ms:
             return
         self._due_ms = quiet_ms + timeout.FIRST_LOOK_MS // 2
-        stacks = None if reader is None else reader.inspect()
-        sample = None if stacks is None else sample_worker(pid, stacks, quiet_ms)
+
+        sample = None
+        if reader is not None:
+            stacks = reader.inspect()
+            if stacks is not None:
+                sample = sample_worker(pid, stacks, quiet_ms)
         if sample is None:
             # The progress page alone shows a wait in a collective. Any other work in this time will show in the
             # counters of the next sample, so a worker that is only slow to answer does not restart the short timeout.
-            self.waits_for_ranks |= phase == "collective"
-            self.is_stuck = phase == "collective"
-            self.activity = None if self.is_stuck else Activity.NOT_INSPECTED
+            if phase == "collective":
+                self.waits_for_ranks = True
+                self.is_stuck = True
+                self.activity = None
+            else:
+                self.is_stuck = False
+                self.activity = Activity.NOT_INSPECTED
             return
+
+        previous_sample = self._sample or sample
         self.activity = sign_of_work(
-            self._sample or sample, sample, phase=phase, usual_places=usual_places, long_timeout_ms=long_timeout_ms
+            previous_sample, sample, phase=phase, usual_places=usual_places, long_timeout_ms=long_timeout_ms
         )
         self.waits_for_ranks |= waits_in_collective(sample, phase)
         self.is_stuck = self.activity is None and self._sample is not None

@@ -31,13 +31,14 @@ class PauseNotices:
         rank = watched.worker.place.rank
         quiet_ms = watched.quiet.quiet_ms
         due_ms = min(max(timeout.AUTO_LEAST_MS, 2 * self._history.longest_ms), timeout.AUTO_MOST_MS // 2)
-        noticed_pause, noticed_ms = self._last_notice.get(rank, (None, 0))
-        if noticed_pause is watched.pause:
-            due_ms = BACKOFF * noticed_ms
+        logged_stall, logged_quiet_ms = self._last_notice.get(rank, (None, 0))
+        if logged_stall is watched.pause:
+            due_ms = BACKOFF * logged_quiet_ms
         if quiet_ms < due_ms:
             return
         if not watched.watched or watched.overdue or watched.activity is Activity.DEBUGGER:
             return
+
         if watched.steps:
             has_logged = self._log_pause(watched)
         else:
@@ -51,12 +52,17 @@ class PauseNotices:
             return False
         rank = watched.worker.place.rank
         if watched.view is not None and watched.view.phase == "end":  # there are no Python frames any more
-            text = "rank %d has finished its program, and its process has been exiting for %d s"
-            log.info(text, rank, watched.quiet.quiet_ms // 1000, extra=of_rank(self._generation, rank))
+            log.info(
+                "rank %d finished its program, and its process has been exiting for %d s",
+                rank,
+                watched.quiet.quiet_ms // 1000,
+                extra=of_rank(self._generation, rank),
+            )
             return True
+
         log.warning(
-            "rank %d has been paused for %d s at %s. It %s, so it keeps running; it counts as hung after %d s "
-            "(detection.hang_timeout_s)",
+            "rank %d has made no training progress for %d s at %s. It %s, so it keeps running; it counts as hung "
+            "after %d s (detection.hang_timeout_s)",
             rank,
             watched.quiet.quiet_ms // 1000,
             program_frame(watched.pause.frames) or "an unknown line",

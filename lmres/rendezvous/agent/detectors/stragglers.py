@@ -49,9 +49,9 @@ class SlowRanks:
         self._context = context
         self._worker_group = worker_group
         self._generation = plan.generation
-        straggler = context.policy.detection.straggler
-        ranks = len(plan.active) * context.local_world_size
-        self._judge = StragglerJudge(ranks=ranks, slowdown=straggler.slowdown, windows=straggler.windows)
+        settings = context.policy.detection.straggler
+        world_size = len(plan.active) * context.local_world_size
+        self._judge = StragglerJudge(ranks=world_size, slowdown=settings.slowdown, windows=settings.windows)
         self._offered: tuple[dict[str, tuple[RankPace, ...]], Measured] | None = None
         self._in_place_of_slow: frozenset[str] | None = None
 
@@ -61,16 +61,17 @@ class SlowRanks:
         if self._in_place_of_slow is None:
             self._in_place_of_slow = in_place_of_slow(agent.own.plans_after(0))
         paces = {node.node_id: agent.cache.leases.seen(node.node_id).lease.paces for node in plan.active}
-        self._offered = paces | {agent.me.node_id: own}, round_trips_of(agent)
+        paces[agent.me.node_id] = own
+        self._offered = (paces, round_trips_of(agent))
 
     def judge(self, at_ms: int) -> None:
-        offered, self._offered = self._offered, None
-        if offered is None:
+        samples, self._offered = self._offered, None
+        if samples is None:
             return
-        paces, round_trips_us = offered
-        for slow in self._judge.see(paces, at_ms, round_trips_us):
-            helps = slow.is_certain and slow.node_id not in (self._in_place_of_slow or ())
-            report_straggler(self._context, self._worker_group, slow, at_ms, self._generation, helps=helps)
+        paces, round_trips_us = samples
+        for straggler in self._judge.see(paces, at_ms, round_trips_us):
+            may_replace = straggler.is_certain and straggler.node_id not in (self._in_place_of_slow or ())
+            report_straggler(self._context, self._worker_group, straggler, at_ms, self._generation, helps=may_replace)
 
 
 class SlowReplicas:
@@ -79,8 +80,8 @@ class SlowReplicas:
     def __init__(self, context: AgentContext, worker_group: WorkerGroup) -> None:
         self._context = context
         self._worker_group = worker_group
-        straggler = context.policy.detection.straggler
-        self._judge = StragglerJudge(ranks=0, slowdown=straggler.slowdown, windows=straggler.windows)
+        settings = context.policy.detection.straggler
+        self._judge = StragglerJudge(ranks=0, slowdown=settings.slowdown, windows=settings.windows)
         self._epoch: Epoch | None = None
         self._generations: dict[int, int] = {}
         """Those of the groups that are compared."""
@@ -93,29 +94,45 @@ class SlowReplicas:
             return
         if at_ms < self._due_ms:
             return
-        self._due_ms, view = at_ms + TURN_MS, agent.view
-        parts = {n: part for n in training(view) if (part := group_view(view, n).newest_plan()) is not None}
-        self._follow(view.get(Epoch), parts)
-        paces = {n.node_id: self._paces(n.node_id, part) for part in parts.values() for n in part.active}
-        for slow in self._judge.see(paces, at_ms, round_trips_of(agent)):
-            own = group_view(view, group_of(view, slow.node_id))
-            part = own.newest_plan()
-            assert part is not None
-            helps = slow.is_certain and slow.node_id not in in_place_of_slow(own.plans_after(0))
-            if slow.rank is None:
-                found = slow
-            else:
-                found = slow.numbered(slow.rank - self._shift(part))
-            report_straggler(self._context, self._worker_group, found, at_ms, part.generation, helps=helps)
+        self._due_ms = at_ms + TURN_MS
+
+        view = agent.view
+        plans = {}
+        for group in training(view):
+            plan = group_view(view, group).newest_plan()
+            if plan is not None:
+                plans[group] = plan
+        self._follow(view.get(Epoch), plans)
+
+        paces = {node.node_id: self._paces(node.node_id, plan) for plan in plans.values() for node in plan.active}
+        for straggler in self._judge.see(paces, at_ms, round_trips_of(agent)):
+            self._report(straggler, at_ms)
+
+    def _report(self, straggler: FoundStraggler, at_ms: int) -> None:
+        view = self._context.agent.view
+        replica_view = group_view(view, group_of(view, straggler.node_id))
+        plan = replica_view.newest_plan()
+        assert plan is not None
+        may_replace = straggler.is_certain and straggler.node_id not in in_place_of_slow(replica_view.plans_after(0))
+        if straggler.rank is not None:
+            straggler = straggler.numbered(straggler.rank - self._shift(plan))
+        report_straggler(self._context, self._worker_group, straggler, at_ms, plan.generation, helps=may_replace)
 
     def _follow(self, epoch: Epoch | None, parts: dict[int, Plan]) -> None:
-        generations = {n: part.generation for n, part in parts.items()}
-        size = self._context.local_world_size
+        generations = {group: plan.generation for group, plan in parts.items()}
         if (epoch, generations) == (self._epoch, self._generations):
             return
-        same = (part for n, part in parts.items() if self._generations.get(n) == part.generation)
-        kept = {(part.first_slot + n.slot) * size + i for part in same for n in part.active for i in range(size)}
-        self._judge.regroup(size * sum(len(part.active) for part in parts.values()), kept=kept)
+
+        local_world_size = self._context.local_world_size
+        unchanged_ranks: set[int] = set()
+        for group, plan in parts.items():
+            if self._generations.get(group) == plan.generation:
+                for node in plan.active:
+                    first_rank = (plan.first_slot + node.slot) * local_world_size
+                    unchanged_ranks.update(range(first_rank, first_rank + local_world_size))
+
+        num_nodes = sum(len(plan.active) for plan in parts.values())
+        self._judge.regroup(num_nodes * local_world_size, kept=unchanged_ranks)
         self._epoch = epoch
         self._generations = generations
 
@@ -124,9 +141,11 @@ class SlowReplicas:
         return part.first_slot * self._context.local_world_size - self._context.first_rank(part)
 
     def _paces(self, node_id: str, part: Plan) -> list[RankPace]:
-        shift = self._shift(part)
+        offset = self._shift(part)
         paces = self._context.agent.cache.leases.seen(node_id).lease.paces
-        return [replace(pace, rank=pace.rank + shift) if shift else pace for pace in paces]
+        if not offset:
+            return list(paces)
+        return [replace(pace, rank=pace.rank + offset) for pace in paces]
 
 
 def report_straggler(
@@ -153,12 +172,13 @@ def in_place_of_slow(plans: Sequence[Plan]) -> frozenset[str]:
     """Return the active nodes that have taken the slot of a slow node. ``plans``: the plans that are kept, oldest
     first."""
     slots = set()
-    for before, plan in pairwise(plans):
-        if plan.failure_class == "straggler" and plan.action == "replace" and before.generation == plan.from_generation:
-            was = {n.slot: n.node_id for n in before.active}
-            slots |= {n.slot for n in plan.active if was.get(n.slot) != n.node_id}
+    for previous, plan in pairwise(plans):
+        replaces_straggler = plan.failure_class == "straggler" and plan.action == "replace"
+        if replaces_straggler and previous.generation == plan.from_generation:
+            previous_nodes = {node.slot: node.node_id for node in previous.active}
+            slots |= {node.slot for node in plan.active if previous_nodes.get(node.slot) != node.node_id}
     if plans:
-        return frozenset(n.node_id for n in plans[-1].active if n.slot in slots)
+        return frozenset(node.node_id for node in plans[-1].active if node.slot in slots)
     return frozenset()
 
 
@@ -177,13 +197,19 @@ class RoundTrips:
         self._over = threading.Event()
 
     def start(self) -> None:
-        start_thread(
-            "lmres-round-trips", self._run, lambda error: log.warning("slow links are not detected: %r", error)
-        )
+        start_thread("lmres-round-trips", self._run, self._on_error)
+
+    def _on_error(self, error: BaseException) -> None:
+        log.warning("failed to measure network latency: %r; training continues, but slow links are not detected", error)
 
     def follow(self, me: Member, members: tuple[Member, ...]) -> None:
-        if members is not self._members:
-            self._members, self._others = members, neighbours(members, me) if len(members) >= LEAST_MEMBERS else ()
+        if members is self._members:
+            return
+        self._members = members
+        if len(members) >= LEAST_MEMBERS:
+            self._others = neighbours(members, me)
+        else:
+            self._others = ()
 
     def close(self) -> None:
         self._over.set()
@@ -191,19 +217,24 @@ class RoundTrips:
     def _run(self) -> None:
         samples: dict[str, deque[int]] = {}
         while not self._over.wait(MEASURE_S):
-            others = self._others
-            samples = {other.node_id: samples.get(other.node_id, deque(maxlen=SAMPLES)) for other in others}
-            for other in others:
-                if us := round_trip_us(other.address, other.pulse_port):
-                    samples[other.node_id].append(us)
-                elif samples[other.node_id]:
-                    samples[other.node_id].popleft()
-            self.measured_us = {node: median_low(us) for node, us in samples.items() if len(us) > SAMPLES // 2}
+            peers = self._others
+            samples = {peer.node_id: samples.get(peer.node_id, deque(maxlen=SAMPLES)) for peer in peers}
+            for peer in peers:
+                if rtt_us := round_trip_us(peer.address, peer.pulse_port):
+                    samples[peer.node_id].append(rtt_us)
+                elif samples[peer.node_id]:
+                    samples[peer.node_id].popleft()
+            self.measured_us = {
+                node_id: median_low(times_us) for node_id, times_us in samples.items() if len(times_us) > SAMPLES // 2
+            }
 
 
 def round_trips_of(agent: Agent) -> dict[str, dict[str, int]]:
     """Return what the live members have measured, from their leases."""
-    return {m.node_id: agent.cache.leases.seen(m.node_id).lease.round_trips_us or {} for m in agent.view.live_members()}
+    return {
+        member.node_id: agent.cache.leases.seen(member.node_id).lease.round_trips_us or {}
+        for member in agent.view.live_members()
+    }
 
 
 def round_trip_us(address: str, port: int) -> int:
@@ -211,6 +242,8 @@ def round_trip_us(address: str, port: int) -> int:
     try:
         with socket.create_connection((address, port), timeout=CONNECT_S) as connection:
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
-            return int(_RTT.unpack(connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _RTT.size))[0])
+            tcp_info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _RTT.size)
+            (rtt_us,) = _RTT.unpack(tcp_info)
+            return int(rtt_us)
     except (OSError, OverflowError, ValueError, struct.error):  # the address and the port come from the store
         return 0

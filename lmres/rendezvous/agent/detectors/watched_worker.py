@@ -31,6 +31,8 @@ from lmres.scout.hangs.timeout import (
 )
 from lmres.system.stacks import innermost
 
+_UNKNOWN_COUNT = -1
+"""Stands for the progress count of a worker whose progress page cannot be read."""
 _SURE_STATES = frozenset("TtZX")
 """Process states that count at once. Other states change quickly, so they count only when seen twice in a row."""
 
@@ -76,33 +78,45 @@ class WatchedWorker:
         if worker.training_pid != self._pid:
             self._begin(at_ms)
         attached = worker.attached
-        self.ended = self.ended or worker.exit_status() is not None or (attached is not None and attached.has_ended)
+        if not self.ended:
+            self.ended = worker.exit_status() is not None or (attached is not None and attached.has_ended)
         self.excused = excused
+        self._update_process_state()
+        self._update_progress(at_ms)
+
+    def _update_process_state(self) -> None:
         process = read_process(self._pid)
         if self.ended:
-            raw = "Z"
+            raw_state = "Z"
         elif process is not None:
-            raw = process.state
+            raw_state = process.state
         else:
-            raw = ""
-        if raw in _SURE_STATES or raw == self._raw_state:
-            self.state = raw
+            raw_state = ""
+
+        if raw_state in _SURE_STATES or raw_state == self._raw_state:
+            self.state = raw_state
         elif not self.state or self.state in _SURE_STATES:
             self.state = "S"
-        self._raw_state = raw
-        view = worker.progress.look(self._pid)
+        self._raw_state = raw_state
+
+    def _update_progress(self, at_ms: int) -> None:
+        view = self.worker.progress.look(self._pid)
         if view is None:
-            self.problem = worker.progress.blind or "its page can not be read"
+            self.problem = self.worker.progress.blind or "its progress page cannot be read"
             if self.is_stopped:
-                self.quiet.saw(-1, at_ms, at_ms)
+                self.quiet.saw(_UNKNOWN_COUNT, at_ms, at_ms)
             return
+
         self.problem = ""
-        moved = self.view is None or _count(view) != _count(self.view)
-        self._learn(self.quiet.saw(_count(view), view.event_ns // 1_000_000, at_ms))
+        has_progressed = self.view is None or _count(view) != _count(self.view)
+        ended_stall_ms = self.quiet.saw(_count(view), view.event_ns // 1_000_000, at_ms)
+        self._learn(ended_stall_ms)
         self.view = view
-        if moved:
+        if has_progressed:
             self.pause = PauseInspector()
-        self._was_stopped = self.is_stopped or (self._was_stopped and not moved)
+            self._was_stopped = False
+        if self.is_stopped:
+            self._was_stopped = True
         if self._first is None and view.first_ns:
             self._first = view
             self._history.has_stepped = True
@@ -140,6 +154,7 @@ class WatchedWorker:
         view = self.view
         phase = view.phase if view is not None else "start"
         limit_ms = timeout_ms(setting_s, self._history, phase=phase, steps=self.steps, stopped=self.is_stopped)
+
         restore_ms = 0
         resume_ms = None
         if self.is_resuming and not self.is_stopped:
@@ -149,12 +164,12 @@ class WatchedWorker:
                 resume_ms = resume_timeout_ms(setting_s, self._history, phase=phase, in_loop=view.in_loop)
         if setting_s == "auto" and resume_ms is not None:  # earlier workers have shown that the setup takes no hours
             limit_ms = max(resume_ms, timeout_ms(setting_s, self._history))
+
         if self.watched and not self.is_stopped:
             # The usual places are known only after the first steps.
+            usual_places = None
             if self.steps >= timeout.SETTLED_STEPS:
                 usual_places = self.worker.reported.usual_places
-            else:
-                usual_places = None
             self.pause.update(
                 self._pid,
                 self._reader(),
@@ -163,6 +178,7 @@ class WatchedWorker:
                 usual_places=usual_places,
                 long_timeout_ms=limit_ms,
             )
+
         if setting_s == "auto":
             self.timeout_ms = self._automatic_timeout_ms(limit_ms, resume_ms) + restore_ms
         else:
@@ -212,8 +228,10 @@ class WatchedWorker:
         """Number of steps seen in this generation."""
         if self._first is None or self.view is None:
             return 0
-        least = timeout.SETTLED_STEPS if self.worker.reported.usual_places else 1  # many may precede the first look
-        return max(least, self.view.step - self._first.step + 1)
+        min_steps = 1
+        if self.worker.reported.usual_places:  # many may precede the first look
+            min_steps = timeout.SETTLED_STEPS
+        return max(min_steps, self.view.step - self._first.step + 1)
 
     @property
     def watched(self) -> bool:
@@ -226,8 +244,8 @@ class WatchedWorker:
     def in_exit_handlers(self) -> bool:
         """Whether the program has ended, and its threads or exit handlers still run. They may upload files, so they
         get as much time as a set-up."""
-        has_time = not self.is_stopped and self.quiet.quiet_ms < SET_UP_MS
-        return self.view is not None and self.view.in_exit_handlers and has_time
+        is_within_timeout = not self.is_stopped and self.quiet.quiet_ms < SET_UP_MS
+        return self.view is not None and self.view.in_exit_handlers and is_within_timeout
 
     @property
     def is_stopped(self) -> bool:
@@ -243,59 +261,48 @@ class WatchedWorker:
     def pace(self) -> RankPace | None:
         """Steps and times since the first step; None before it or without a usable page."""
         first = self._first
-        now = self.view
-        if first is None or now is None or not now.armed:
+        latest = self.view
+        if first is None or latest is None or not latest.armed:
             return None
-        if now.device_pace:  # events on the device have measured it
-            waiting, kernels, *phases = (ns // 1000 for ns in now.device_pace[1:])
-            count = len(WORK_PHASES)
-            stream, host, held = (tuple(phases[at : at + count]) for at in range(0, len(phases), count))
-            data = stream[WORK_PHASES.index("loader")]
-            steps = now.device_pace[0] - 1
-            busy = sum(stream) - data
-            device = DevicePace(kernels_us=kernels, stream_us=stream, host_us=host, held_us=held)
-        else:
-            waiting = now.collective_ns - first.collective_ns
-            data = now.loader_ns - first.loader_ns
-            busy = now.event_ns - first.event_ns - waiting - data - (now.io_ns - first.io_ns)
-            busy, data, waiting = (max(0, ns) // 1000 for ns in (busy, data, waiting))
-            steps = now.step - first.step
-            device = None
-        return RankPace(
-            rank=self.worker.place.rank,
-            steps=steps,
-            busy_us=busy,
-            input_us=data,
-            waiting_us=waiting,
-            device=device,
-            partners=now.partners,
-        )
+        if latest.device_pace:  # events on the device have measured it
+            return _pace_from_device(self.worker.place.rank, latest)
+        return _pace_from_host(self.worker.place.rank, first, latest)
 
     def observation(self, at_ms: int, stack: tuple[str, ...]) -> WorkerObservation:
         """Return this worker's part of the node's report."""
-        place = self.worker.place
+        identity = self.worker.place
         view = self.view
         if view is None or self.problem:
-            blind = self.problem
+            read_error = self.problem
         elif view.armed:
-            blind = ""
+            read_error = ""
         else:
-            blind = NOT_ARMED
+            read_error = NOT_ARMED
+
+        phase_ms = 0
+        if view is not None and view.phase_ns:
+            phase_ms = max(0, at_ms - view.phase_ns // 1_000_000)
+        groups: tuple[GroupObservation, ...] = ()
+        device = None
+        if view is not None and not read_error:
+            groups = _groups(view)
+            device = view.device
+
         return WorkerObservation(
-            rank=place.rank,
-            local_rank=place.local_rank,
+            rank=identity.rank,
+            local_rank=identity.local_rank,
             pid=self._pid,
             step=view.step if view is not None else 0,
             phase=view.phase if view is not None else "start",
-            phase_ms=max(0, at_ms - view.phase_ns // 1_000_000) if view is not None and view.phase_ns else 0,
+            phase_ms=phase_ms,
             quiet_ms=self.quiet.quiet_ms,
             state=self.state,
-            groups=_groups(view) if view is not None and not blind else (),
+            groups=groups,
             stack=innermost(stack, MAX_STACK_LINES),
-            blind=blind[:200],
+            blind=read_error[:200],
             timeout_ms=self.timeout_ms,
             on_way_back=self.is_resuming,
-            device=view.device if view is not None and not blind else None,
+            device=device,
             activity="" if self.activity is None else self.activity.value,
         )
 
@@ -313,9 +320,47 @@ class WatchedWorker:
         return self.pause.frames
 
     def _reader(self) -> StackReader | None:
-        if self._stack_reader is None and (channel := self.worker.reported.stacks) is not None:
+        channel = self.worker.reported.stacks
+        if self._stack_reader is None and channel is not None:
             self._stack_reader = StackReader(self._pid, *channel)
         return self._stack_reader
+
+
+def _pace_from_device(rank: int, view: PageView) -> RankPace:
+    """Compute a rank's step times from the events that were recorded on its device."""
+    measured_steps, *durations_ns = view.device_pace
+    waiting_us, kernels_us, *phases_us = (ns // 1000 for ns in durations_ns)
+    num_phases = len(WORK_PHASES)
+    stream_us = tuple(phases_us[:num_phases])
+    host_us = tuple(phases_us[num_phases : 2 * num_phases])
+    held_us = tuple(phases_us[2 * num_phases :])
+    input_us = stream_us[WORK_PHASES.index("loader")]
+    return RankPace(
+        rank=rank,
+        steps=measured_steps - 1,
+        busy_us=sum(stream_us) - input_us,
+        input_us=input_us,
+        waiting_us=waiting_us,
+        device=DevicePace(kernels_us=kernels_us, stream_us=stream_us, host_us=host_us, held_us=held_us),
+        partners=view.partners,
+    )
+
+
+def _pace_from_host(rank: int, first: PageView, latest: PageView) -> RankPace:
+    """Compute a rank's step times from the host's clock, between two readings of its progress page."""
+    waiting_ns = latest.collective_ns - first.collective_ns
+    input_ns = latest.loader_ns - first.loader_ns
+    io_ns = latest.io_ns - first.io_ns
+    busy_ns = latest.event_ns - first.event_ns - waiting_ns - input_ns - io_ns
+    return RankPace(
+        rank=rank,
+        steps=latest.step - first.step,
+        busy_us=max(0, busy_ns) // 1000,
+        input_us=max(0, input_ns) // 1000,
+        waiting_us=max(0, waiting_ns) // 1000,
+        device=None,
+        partners=latest.partners,
+    )
 
 
 def _groups(view: PageView) -> tuple[GroupObservation, ...]:
@@ -323,9 +368,12 @@ def _groups(view: PageView) -> tuple[GroupObservation, ...]:
     CPU those of earlier steps are certainly complete, so the worker does not wait for them."""
     groups = []
     for group in view.groups:
-        is_of_earlier_step = bool(group.recent) and group.recent[-1].step < view.step
-        is_complete = view.phase == "backward" and group.started is None and is_of_earlier_step
-        groups.append(replace(group, left=group.entered) if is_complete else group)
+        is_from_earlier_step = bool(group.recent) and group.recent[-1].step < view.step
+        is_complete = view.phase == "backward" and group.started is None and is_from_earlier_step
+        if is_complete:
+            groups.append(replace(group, left=group.entered))
+        else:
+            groups.append(group)
     return tuple(groups)
 
 

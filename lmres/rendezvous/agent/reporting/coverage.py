@@ -28,24 +28,24 @@ log = logging.getLogger("lmres")
 
 ATTACH_MS = 10_000
 """A worker attaches while its interpreter starts, before it imports anything."""
-HANDS_OFF = "the workers run without protection until their next restart, because it may be the cause of the failures"
+HANDS_OFF = "the workers run without protection until their next restart, because lmres may have caused the failures"
 NOT_FINITE = (
-    "parameters became NaN or infinite at or before step {step} (first seen on rank {rank}{finite}). Training goes on,"
-    " but only the last finite state is kept: mend the cause, then go back with lmres rollback STEP (lmres checkpoints"
-    " list shows the steps), or end the job and start it again"
+    "parameters became NaN or infinite at or before step {step} (first seen on rank {rank}{finite}). Training"
+    " continues, but only the last finite state is kept: fix the cause, then roll back with lmres rollback STEP (lmres"
+    " checkpoints list shows the steps), or restart the job"
 )
 AWAITS_RECOVERY = (
-    "no snapshot is taken while the model is not finite (since step {step}). The last finite state is kept, and a"
-    " failure goes back to it"
+    "no snapshot is taken while the model has NaN or infinite values (since step {step}). The last finite state is"
+    " kept, and is restored after a failure"
 )
 NOT_ATTACHED = (
-    "lmres is not active in {}, so no step is seen or captured. The training must import torch in a Python that has"
-    " lmres installed, and is not started with -I, -E or -S"
+    "lmres is not active in {}, so no steps are tracked and no snapshots are taken. The training program must import"
+    " torch in a Python that has lmres installed, and is not started with -I, -E or -S"
 )
 MAX_LOGGED = 10
 """A sentence that keeps changing must not fill the log."""
-_CONTINUES = "after a failure the run continues at the level state"
-_ENDS = "after a failure the run ends, because workers.resume is exact"
+_CONTINUES = "after a failure the run resumes, but not exactly (level state)"
+_ENDS = "after a failure the run stops, because workers.resume is exact and an exact resume is not possible"
 
 
 class Coverage:
@@ -69,9 +69,9 @@ class Coverage:
         """Begin anew with the generation of this plan."""
         if not self._is_wanted:
             return
-        fixed = self._context.policy.checkpoint.interval_steps
-        if isinstance(fixed, int):
-            interval = fixed
+        configured_interval = self._context.policy.checkpoint.interval_steps
+        if isinstance(configured_interval, int):
+            interval = configured_interval
         else:
             interval = PaceRules(is_of_replica=self._context.is_replica).first_interval
         with self._lock:
@@ -84,89 +84,104 @@ class Coverage:
 
     def worker_note(self, generation: int, rank: int, message: LinkMessage) -> None:
         with self._lock:
-            exposure = self._exposure
-            if exposure is None or self._plan is None or self._plan.generation != generation:
+            monitor = self._exposure
+            if monitor is None or self._plan is None or self._plan.generation != generation:
                 return
             match message:
                 case FirstStep():
                     self._has_stepped = True
                 case SnapshotTaken(step=step):
-                    exposure.captured(rank, step)
+                    monitor.captured(rank, step)
                     self._captured[rank] = step
                 case NotFinite(step=step, may_recover=True):
-                    self._report(exposure.end(AWAITS_RECOVERY.format(step=step), step), opening="")
+                    self._report(monitor.end(AWAITS_RECOVERY.format(step=step), step), opening="")
                 case NotFinite(step=step):
-                    last = self._captured.get(rank, self._plan.recovery_step)
-                    finite = f", where step {last} was finite" if 0 < last < step else ""
-                    reason = NOT_FINITE.format(step=step, rank=rank, finite=finite)
-                    self._report(exposure.end(reason, step), opening="")
+                    last_finite_step = self._captured.get(rank, self._plan.recovery_step)
+                    finite_clause = ""
+                    if 0 < last_finite_step < step:
+                        finite_clause = f", where step {last_finite_step} was finite"
+                    reason = NOT_FINITE.format(step=step, rank=rank, finite=finite_clause)
+                    self._report(monitor.end(reason, step), opening="")
                 case ProtectionLost():
-                    exposure.end(f"rank {rank}: {message.reason}")
+                    monitor.end(f"rank {rank}: {message.reason}")
             self._publish()
 
     def vault_event(self, event: vault_events.VaultEvent) -> None:
         with self._lock:
-            exposure = self._exposure
+            monitor = self._exposure
             match event:  # a vault outlives generations
                 case vault_events.VaultUnavailable():
                     self._no_vault = event.reason
                 case vault_events.ProtectionResumed():
                     self._no_vault = ""
-            if exposure is None:
+            if monitor is None:
                 return
             match event:
                 case vault_events.VaultUnavailable() | vault_events.NoMemoryForState():
-                    exposure.end(event.reason)
+                    monitor.end(event.reason)
                 case vault_events.ProtectionResumed():
-                    exposure.resume()
+                    monitor.resume()
                 case vault_events.OperationFailed():
-                    exposure.suspect(event.reason)
+                    monitor.suspect(event.reason)
             self._publish()
 
     def look(self, worker_group: WorkerGroup, keeping: VaultSummary | None, now_ms: int) -> None:
         """Apply the rule. Called after each round."""
         with self._lock:
             plan = self._plan
-            exposure = self._exposure
+            monitor = self._exposure
             started_ms = worker_group.started_ms
-            if plan is None or exposure is None or started_ms is None or worker_group.generation != plan.generation:
+            if plan is None or monitor is None or started_ms is None or worker_group.generation != plan.generation:
                 return
             if worker_group.stopping or worker_group.has_failure:
                 return
+
             if plan.fallback.hands_off and not plan.recovery_step:  # reported when the workers were started
-                exposure.end(HANDS_OFF)
-            elif absent := self._absent(worker_group, now_ms - started_ms, is_watched=not plan.fallback.hands_off):
-                self._report(exposure.end(NOT_ATTACHED.format(ranks(absent))))
+                monitor.end(HANDS_OFF)
+            elif untracked := self._absent(worker_group, now_ms - started_ms, is_watched=not plan.fallback.hands_off):
+                self._report(monitor.end(NOT_ATTACHED.format(ranks(untracked))))
             elif self._no_vault and keeping is None:
-                exposure.end(self._no_vault)
-            me = self._context.me.node_id
-            known = self._context.agent.view.by_node(Unprotected, plan.generation)
-            is_explained = any(record.reason for node_id, record in known.items() if node_id != me)
-            own = [worker.place.rank for worker in worker_group.current]
+                monitor.end(self._no_vault)
+
+            local_node_id = self._context.me.node_id
+            records = self._context.agent.view.by_node(Unprotected, plan.generation)
+            peer_unprotected = any(record.reason for node_id, record in records.items() if node_id != local_node_id)
+            local_ranks = [worker.place.rank for worker in worker_group.current]
             step = worker_group.step if self._has_stepped else None
-            self._report(exposure.look(now_ms, step, keeping, own, is_explained=is_explained))
+            self._report(monitor.look(now_ms, step, keeping, local_ranks, is_explained=peer_unprotected))
             self._publish()
-            if keeping is None or keeping is self._seen or step is None or exposure.reason:
+
+            if keeping is None or keeping is self._seen or step is None or monitor.reason:
                 return
-            if plan.recovery_step < (safe := keeping.safe_step or 0) <= step:  # these workers have made that step
-                self._seen, view = keeping, self._context.agent.view
-                epoch = view.get(Epoch) if self._context.is_replica else None
-                if self._context.agent.settings.config.is_large:
-                    standbys = None
-                else:
-                    standbys = len(candidates(view))
-                self._line.safe(safe, keeping, standbys=standbys, replicas=len(epoch.slots) if epoch else 1)
+            safe_step = keeping.safe_step or 0
+            if plan.recovery_step < safe_step <= step:  # these workers have made that step
+                self._seen = keeping
+                self._report_safe_step(safe_step, keeping)
+
+    def _report_safe_step(self, step: int, summary: VaultSummary) -> None:
+        view = self._context.agent.view
+        replicas = 1
+        if self._context.is_replica:
+            epoch = view.get(Epoch)
+            if epoch is not None:
+                replicas = len(epoch.slots)
+        standbys = None
+        if not self._context.agent.settings.config.is_large:
+            standbys = len(candidates(view))
+        self._line.safe(step, summary, standbys=standbys, replicas=replicas)
 
     def _absent(self, worker_group: WorkerGroup, age_ms: int, *, is_watched: bool) -> list[int]:
         """Return the ranks whose steps can not be seen: the process has not attached, or it does not import torch."""
-        is_over = worker_group.succeeded == worker_group.generation
-        needs_torch = is_watched and self._context.policy.detection.enabled and (is_over or age_ms > UNARMED_MS)
-        return [
-            worker.place.rank
-            for worker in worker_group.current
-            if (not worker.reported.attached and (is_over or age_ms > ATTACH_MS))
-            or (needs_torch and worker.reported.unwatched is None)  # the watch reports as soon as torch is imported
-        ]
+        has_finished = worker_group.succeeded == worker_group.generation
+        needs_torch = is_watched and self._context.policy.detection.enabled and (has_finished or age_ms > UNARMED_MS)
+        needs_attach = has_finished or age_ms > ATTACH_MS
+
+        untracked_ranks = []
+        for worker in worker_group.current:
+            has_torch = worker.reported.unwatched is not None  # the watch reports as soon as torch is imported
+            if (needs_attach and not worker.reported.attached) or (needs_torch and not has_torch):
+                untracked_ranks.append(worker.place.rank)
+        return untracked_ranks
 
     def _report(
         self, change: ProtectionChange | None, *, opening: str = "the training state is not protected: "
@@ -174,8 +189,9 @@ class Coverage:
         if change is None or self._plan is None:
             return
         event = "protection_armed" if change.is_protected else "protection_off"
-        fields = {"adapter": "agent", "parts": ["checkpoint"], "reason": change.reason, "step": change.step}
-        self._context.events.emit(event, self._plan.generation, **fields)
+        self._context.events.emit(
+            event, self._plan.generation, adapter="agent", parts=["checkpoint"], reason=change.reason, step=change.step
+        )
         if change.is_protected:
             log.info("the training state is protected again: %s", change.reason)
         else:
@@ -184,7 +200,8 @@ class Coverage:
     def _publish(self) -> None:
         assert self._plan is not None and self._exposure is not None
         reason = plain_text(self._exposure.reason[:MAX_REASON])
-        if reason != (self.record.reason if self.record is not None else ""):
+        published_reason = self.record.reason if self.record is not None else ""
+        if reason != published_reason:
             self.record = Unprotected(generation=self._plan.generation, node_id=self._context.me.node_id, reason=reason)
             self._context.poke()
 
@@ -193,17 +210,19 @@ def warn_if_off(policy: Policy | None) -> None:
     """Warn if the settings say that no state is kept."""
     if Checkpointing.of(policy).enabled:
         return
-    after = "after a failure, the program starts from its own checkpoint"
+
+    if policy is not None and policy.mode == "quorum":
+        consequence = "if all replicas fail, the program starts from its own checkpoint"
+    else:
+        consequence = "after a failure, the program starts from its own checkpoint"
+
     if policy is None:
         remedy = "add policy=FILE to --rdzv-conf; the line 'schema_version: 1' is a complete policy"
+    elif policy.checkpoint.enabled:
+        remedy = "set workers.resume: auto"
     else:
-        if policy.checkpoint.enabled:
-            remedy = "set workers.resume: auto"
-        else:
-            remedy = "set checkpoint.enabled: true"
-        if policy.mode == "quorum":
-            after = "if all replicas fail, the program starts from its own checkpoint"
-    log.warning("no training state is kept: %s. To keep it, %s", after, remedy)
+        remedy = "set checkpoint.enabled: true"
+    log.warning("no training state is kept: %s. To keep it, %s", consequence, remedy)
 
 
 class ProtectionLine:
@@ -215,64 +234,84 @@ class ProtectionLine:
 
     def __init__(self, policy: Policy) -> None:
         self._policy = policy
-        self._told: tuple[int, bool] | None = None  # the copies, and whether there was a standby
+        self._logged_copies: int | None = None
+        self._had_standby = False
         self._changed_at: int | None = None
 
     def safe(self, step: int, keeping: VaultSummary, *, standbys: int | None, replicas: int) -> None:
         """Note a safe step. ``standbys``: None if not known. ``replicas``: those that train, 1 in ``mode: restart``."""
-        now = keeping.copies, bool(standbys)
-        if self._told is not None and self._told[0] == now[0] and self._told[1] <= now[1]:
-            self._told = now
-            self._changed_at = None
-            return
-        self._changed_at = step if self._changed_at is None else self._changed_at
-        if self._told is not None and step == self._changed_at:
-            return
-        self._told = now
+        has_standby = bool(standbys)
+        lost_last_standby = self._had_standby and not has_standby
+        has_changed = keeping.copies != self._logged_copies or lost_last_standby
+        if has_changed and self._logged_copies is not None:
+            if self._changed_at is None:
+                self._changed_at = step
+            if step == self._changed_at:
+                return
+
+        self._logged_copies = keeping.copies
+        self._had_standby = has_standby
         self._changed_at = None
-        is_alone = keeping.copies < 2 and replicas < 2
-        is_short = keeping.copies < keeping.copies_wanted
-        but = ""
-        if is_alone or is_short:
-            if is_alone:
-                copies = "one copy only"
-            else:
-                copies = f"{keeping.copies} of {keeping.copies_wanted} copies"
-            if self._policy.checkpoint.replicas > 1:
-                remedy = "add a node"
-            else:
-                remedy = "set checkpoint.replicas: 2"
-            but = f", but with {copies} ({(plain_text(keeping.problem) or 'see lmres status') if is_short else remedy})"
+        if not has_changed:
+            return
+
+        caveat = self._redundancy_caveat(keeping, replicas)
         nodes = "this node" if keeping.copies < 2 else f"{keeping.copies} nodes"
         parts = [
-            f"the run is protected{but}: model, optimizer and loop state of step {step} are in memory on {nodes}"
+            f"the run is protected{caveat}: model, optimizer and loop state of step {step} are in memory on {nodes}"
             f" ({size_text(keeping.memory_bytes)} in use here)",
             self._files(),
             self._cost(keeping, replicas),
-            *([] if standbys is None else [f"standbys: {standbys or 'none'}"]),
         ]
-        log.log(logging.WARNING if but else logging.INFO, "%s", "; ".join(parts))
+        if standbys is not None:
+            parts.append(f"standbys: {standbys or 'none'}")
+        level = logging.WARNING if caveat else logging.INFO
+        log.log(level, "%s", "; ".join(parts))
+
+    def _redundancy_caveat(self, summary: VaultSummary, replicas: int) -> str:
+        """Return the clause that warns about too few copies of the state, or an empty string."""
+        lacks_copies = summary.copies < summary.copies_wanted
+        if summary.copies < 2 and replicas < 2:
+            copies = "one copy only"
+        elif lacks_copies:
+            copies = f"{summary.copies} of {summary.copies_wanted} copies"
+        else:
+            return ""
+
+        if lacks_copies:
+            hint = plain_text(summary.problem) or "see lmres status"
+        elif self._policy.checkpoint.replicas > 1:
+            hint = "add a node"
+        else:
+            hint = "set checkpoint.replicas: 2"
+        return f", but with {copies} ({hint})"
 
     def _files(self) -> str:
         durable = self._policy.checkpoint.durable
         if durable.directory is None:
             return "no files (set checkpoint.durable.directory)"
-        steps = durable.interval_steps
-        time_s = durable.interval_s
-        every = " or ".join(text for text in (steps and counted(steps, "step"), time_s and f"{time_s:.10g} s") if text)
-        return f"files go to {durable.directory} {f'every {every}' if every else 'when the job ends'}"
+
+        intervals = []
+        if durable.interval_steps:
+            intervals.append(counted(durable.interval_steps, "step"))
+        if durable.interval_s:
+            intervals.append(f"{durable.interval_s:.10g} s")
+        if not intervals:
+            return f"files go to {durable.directory} when the job ends"
+        return f"files go to {durable.directory} every {' or '.join(intervals)}"
 
     def _cost(self, keeping: VaultSummary, replicas: int) -> str:
         if replicas > 1:
             return f"if one of the {replicas} replicas fails, the others lose no step"
         interval = self._policy.checkpoint.interval_steps
-        if (bound_s := self._policy.checkpoint.max_interval_s) is not None:
-            lost = f"{bound_s + (keeping.safe_after_s or 0):.3g} s"
+        max_interval_s = self._policy.checkpoint.max_interval_s
+        if max_interval_s is not None:
+            lost_work = f"{max_interval_s + (keeping.safe_after_s or 0):.3g} s"
         elif isinstance(interval, int):
-            lost = counted(max(interval, keeping.lag_steps or 0), "step")
+            lost_work = counted(max(interval, keeping.lag_steps or 0), "step")
         else:
             return "a failure costs a restart and the steps since the last snapshot (lmres status shows the interval)"
-        return f"a failure costs a restart, one step and up to about {lost} more"
+        return f"a failure costs a restart, one step and up to about {lost_work} more"
 
 
 class UnsoughtReporter:
@@ -294,10 +333,18 @@ class UnsoughtReporter:
             self._generation = generation
             self._reasons = {}
             self.record = None
+
         self._reasons[rank] = plain_text(message.reason[:MAX_REASON])
         reason = next(filter(None, self._reasons.values()), "")
-        warning = reason and f"{_ENDS if Checkpointing.of(self._context.policy).exact else _CONTINUES}: {reason}"
-        if warning != (self.record.warning if self.record is not None else ""):
+        if not reason:
+            warning = ""
+        elif Checkpointing.of(self._context.policy).exact:
+            warning = f"{_ENDS}: {reason}"
+        else:
+            warning = f"{_CONTINUES}: {reason}"
+
+        published_warning = self.record.warning if self.record is not None else ""
+        if warning != published_warning:
             self.record = Unsought(generation=generation, node_id=self._context.me.node_id, warning=warning)
             self._context.poke()
         if warning and warning not in self._logged and len(self._logged) < MAX_LOGGED:

@@ -23,7 +23,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING, TextIO
+from typing import TYPE_CHECKING, NamedTuple, TextIO
 
 from lmres.system.words import counted
 
@@ -87,7 +87,8 @@ class QueuedOutput(io.RawIOBase):
     def report_dropped(self) -> None:
         """Report the lines that were dropped since the last report, if there are any."""
         with self._changed:
-            lines, self._dropped = self._dropped, 0
+            lines = self._dropped
+            self._dropped = 0
         if lines:
             log.warning("dropped %s of this agent's %s, because nothing read it", counted(lines, "line"), self.name)
             self._on_dropped(self.name, lines)
@@ -97,8 +98,9 @@ class QueuedOutput(io.RawIOBase):
         if not stream.closed:
             stream.flush()
         with self._changed:
-            while self._queued_bytes and os.getpid() == self._pid and self._changed.wait(STALLED_S):
-                pass
+            while self._queued_bytes and os.getpid() == self._pid:
+                if not self._changed.wait(STALLED_S):
+                    break
 
     def _run(self) -> None:
         while True:
@@ -108,13 +110,15 @@ class QueuedOutput(io.RawIOBase):
                 # As many lines as a pipe takes in one piece, so that no worker writes between them.
                 while self._queue and len(text) + len(self._queue[0]) <= select.PIPE_BUF:
                     text += self._queue.popleft()
+
             if text.startswith(_PREFIX.encode()):
                 self._write_all(_to_new_line(self._descriptor))
-            rest = self._write_all(text)
-            if not rest and not self._queue:
+            unwritten = self._write_all(text)
+            if not unwritten and not self._queue:
                 self.report_dropped()
+
             with self._changed:
-                self._dropped += rest.count(b"\n")
+                self._dropped += unwritten.count(b"\n")
                 self._queued_bytes -= len(text)
                 self._changed.notify_all()
 
@@ -122,7 +126,8 @@ class QueuedOutput(io.RawIOBase):
         """Write, however long it takes. Return what could not be written."""
         while rest:
             try:
-                rest = rest[os.write(self._descriptor, rest) :]
+                written = os.write(self._descriptor, rest)
+                rest = rest[written:]
             except BlockingIOError:  # another process has made it non-blocking
                 select.select([], [self._descriptor], [])
             except OSError:  # the reader is gone, or the disk is full
@@ -135,13 +140,24 @@ def _to_new_line(descriptor: int) -> bytes:
     with contextlib.suppress(OSError):
         if os.isatty(descriptor):  # the spaces wrap unless the line is empty
             columns = os.get_terminal_size(descriptor).columns
-            return b" " * columns + b"\r" if columns else b""
-        found = os.fstat(descriptor)
-        if stat.S_ISREG(found.st_mode) and found.st_size:
+            if not columns:
+                return b""
+            return b" " * columns + b"\r"
+
+        file_stat = os.fstat(descriptor)
+        if stat.S_ISREG(file_stat.st_mode) and file_stat.st_size:
             with open(f"/proc/self/fd/{descriptor}", "rb", buffering=0) as file:
                 file.seek(-1, os.SEEK_END)
-                return b"" if file.read(1) == b"\n" else b"\n"
+                if file.read(1) != b"\n":
+                    return b"\n"
     return b""
+
+
+class _LoggedLine(NamedTuple):
+    """The rank for which a line was logged, and when it was last logged."""
+
+    rank: int
+    at_s: float
 
 
 class OneRankForAll(logging.Filter):
@@ -150,19 +166,22 @@ class OneRankForAll(logging.Filter):
     def __init__(self) -> None:
         super().__init__()
         self._lock = threading.RLock()
-        self._first: dict[tuple[int, str], tuple[int, float]] = {}  # the rank, and when it last said so
+        self._first: dict[tuple[int, str], _LoggedLine] = {}
 
     def filter(self, record: logging.LogRecord) -> bool:
         worker = getattr(record, "worker", None)
         if worker is None or log.isEnabledFor(logging.DEBUG):
             return True
-        (generation, rank), now_s = worker, time.monotonic()
-        key = generation, re.sub(r"\b[a-f]*\d[\da-f]*", "", record.getMessage())
+
+        generation, rank = worker
+        now_s = time.monotonic()
+        text_without_numbers = re.sub(r"\b[a-f]*\d[\da-f]*", "", record.getMessage())
+        key = (generation, text_without_numbers)
         with self._lock:
-            self._first = {each: first for each, first in self._first.items() if now_s - first[1] < ALIKE_S}
-            if key in self._first and self._first[key][0] != rank:
+            self._first = {line_key: line for line_key, line in self._first.items() if now_s - line.at_s < ALIKE_S}
+            if key in self._first and self._first[key].rank != rank:
                 return False
-            self._first[key] = rank, now_s
+            self._first[key] = _LoggedLine(rank, now_s)
         return True
 
 
@@ -178,9 +197,9 @@ def setup_logging(level: str) -> None:
             _queue(sys.__stdout__, "stdout")
     log.setLevel(level.upper())
     if not log.handlers:
-        writer = logging.StreamHandler()
-        writer.setFormatter(logging.Formatter(f"{_PREFIX}%(asctime)s] %(message)s", datefmt="%H:%M:%S"))
-        log.addHandler(writer)
+        handler = logging.StreamHandler()
+        handler.setFormatter(logging.Formatter(f"{_PREFIX}%(asctime)s] %(message)s", datefmt="%H:%M:%S"))
+        log.addHandler(handler)
         log.propagate = False
 
 

@@ -45,7 +45,7 @@ class Recoveries:
         """For the store, in ``mode: quorum``."""
         self.participation: Participation | None = None
         """For the lease, in ``mode: quorum``."""
-        self._noticed: dict[tuple[tuple[int | None, int], str, str], int] = {}
+        self._noticed: dict[tuple[int | None, int, str, str], int] = {}
         self._attempt: Attempt | None = None
         self._marks: Marks | None = None
         """Of the attempt, until it is reported."""
@@ -55,38 +55,35 @@ class Recoveries:
         """Whether workers have started whose steps may never be seen."""
         self._is_in_loop = False
         """Whether the workers were seen to have reached their first forward."""
-        self._before = self._reported = "exact"
-        """The level of the last recovery, and the lowest one that was reported for this attempt."""
+        self._before = "exact"
+        """The level of the last recovery."""
+        self._reported = "exact"
+        """The lowest level that was reported for this attempt."""
 
     def noticed(self, generation: int, node_id: str, failure_class: str, group: int | None = None) -> None:
         """Note that this agent has learned of a fault of this node. An empty id stands for any node."""
-        self._noticed.setdefault(((group, generation), node_id, failure_class), now_ms())
+        self._noticed.setdefault((group, generation, node_id, failure_class), now_ms())
 
     def follow(self, plan: Plan) -> None:
         """End the last attempt, and begin that of this plan."""
         self.settle()
         view = self._context.agent.own
-        now = now_ms()
+        planned_ms = now_ms()
         cause = plan.cause
-        plans = [*(p for p in view.plans_after(0) if p.generation < plan.generation), plan]
-        earlier = [r for r in (*(r for _, r in view.under(Recovered)), *self.records) if r.generation < plan.generation]
-        newest = max((r.generation for r in earlier), default=0)
-        last = lowest(r for r in earlier if r.generation == newest)
-        if cause is not None and plan.verdict == "attributed":
-            blamed = cause.node_id
-        else:
-            blamed = ""
-        kind = cause.failure_class if cause is not None else plan.failure_class
-        # A fault that was only reported does not begin the recovery from a later one.
-        unrelated = {each for each in CLASSES if traits_of(each).workers == "running"} - {kind}
-        first_ms = {
-            node_id: at_ms
-            for (generation, node_id, failure_class), at_ms in reversed(self._noticed.copy().items())
-            if generation == (plan.group, plan.from_generation) and failure_class not in unrelated
-        }
+        plans = [earlier for earlier in view.plans_after(0) if earlier.generation < plan.generation]
+        plans.append(plan)
+
+        stored_records = [record for _, record in view.under(Recovered)]
+        recoveries = [record for record in (*stored_records, *self.records) if record.generation < plan.generation]
+        last_generation = max((record.generation for record in recoveries), default=0)
+        last_recovery = lowest(record for record in recoveries if record.generation == last_generation)
+        detected_ms = self._detection_time_ms(plan, default_ms=planned_ms)
+
         with self._lock:
             self._attempt = Attempt(plans, is_replica=self._context.is_replica)
-            self._before = last.level if last is not None and last.level in LEVELS else "exact"
+            self._before = "exact"
+            if last_recovery is not None and last_recovery.level in LEVELS:
+                self._before = last_recovery.level
             self._reported = "exact"
             self._is_blind = False
             self._is_in_loop = False
@@ -95,160 +92,222 @@ class Recoveries:
                 generation=plan.generation,
                 cause=cause.headline() if cause is not None else plan.reason,
                 detect_ms=cause.detect_ms if cause is not None else None,
-                noticed_ms=first_ms.get(blamed, first_ms.get("", now)),
-                planned_ms=now,
+                noticed_ms=detected_ms,
+                planned_ms=planned_ms,
             )
+
             previous = self._last_marks
-            if previous is not None and previous.generation > newest and _made_no_step(plans, previous.generation):
+            if (
+                previous is not None
+                and previous.generation > last_generation
+                and _made_no_step(plans, previous.generation)
+            ):
                 self._marks.attempts = previous.attempts + 1
                 self._marks.first_failure_ms = previous.stopped_since_ms
             self._last_marks = self._marks
+
+    def _detection_time_ms(self, plan: Plan, *, default_ms: int) -> int:
+        """Return when this agent first learned of the fault that led to ``plan``."""
+        cause = plan.cause
+        plan_class = cause.failure_class if cause is not None else plan.failure_class
+        # A fault that was only reported does not begin the recovery from a later one.
+        unrelated_classes = {name for name in CLASSES if traits_of(name).workers == "running"} - {plan_class}
+
+        first_ms_by_node: dict[str, int] = {}
+        for (group, generation, node_id, failure_class), at_ms in self._noticed.copy().items():
+            if group == plan.group and generation == plan.from_generation and failure_class not in unrelated_classes:
+                first_ms_by_node.setdefault(node_id, at_ms)
+
+        any_node_ms = first_ms_by_node.get("", default_ms)
+        if cause is not None and plan.verdict == "attributed":
+            return first_ms_by_node.get(cause.node_id, any_node_ms)
+        return any_node_ms
 
     def settle(self) -> None:
         """End the attempt, because a new plan or the end of the run has come."""
         with self._lock:
             attempt = self._attempt
-            marks = self._marks
-            if attempt is None or marks is None or marks.started_ms is None:
+            timestamps = self._marks
+            if attempt is None or timestamps is None or timestamps.started_ms is None:
                 return
-            if marks.first_step_ms is not None:
-                self._complete(attempt, marks)
+            if timestamps.first_step_ms is not None:
+                self._complete(attempt, timestamps)
             elif self._is_blind:
                 self._report_level(attempt)
             self._marks = None
 
     def formed(self, generation: int) -> None:
         """Note the time at which the main thread got the group of this generation."""
-        marks = self._marks
-        if marks is not None and marks.generation == generation:
-            marks.formed_ms = now_ms()
+        timestamps = self._marks
+        if timestamps is not None and timestamps.generation == generation:
+            timestamps.formed_ms = now_ms()
 
     def worker_note(self, generation: int, rank: int, message: messages.LinkMessage) -> None:
         with self._lock:
             attempt = self._attempt
-            marks = self._marks
+            timestamps = self._marks
             if attempt is None or attempt.plan.generation != generation:
                 return
             match message:
-                case messages.WatchStatus() if marks is not None:  # torch is imported
-                    marks.set_up_ms = now_ms()
-                case messages.StateRestored() if marks is not None:
-                    marks.restored_ms = now_ms()
+                case messages.WatchStatus() if timestamps is not None:  # torch is imported
+                    timestamps.set_up_ms = now_ms()
+                case messages.StateRestored() if timestamps is not None:
+                    timestamps.restored_ms = now_ms()
                     if not self._is_in_loop:  # the seeking was shorter than a round
-                        marks.set_up_ms = marks.restored_ms - int(message.duration_ms)
-                case messages.StartTimes() if marks is not None:
-                    marks.note_parts(rank, message.parts, message.monotonic_ms)
+                        timestamps.set_up_ms = timestamps.restored_ms - int(message.duration_ms)
+                case messages.StartTimes() if timestamps is not None:
+                    timestamps.note_parts(rank, message.parts, message.monotonic_ms)
                 case messages.ReplicasMet():
                     self.participation = message.participation
+
             if not isinstance(message, ResumeMessage):
                 return
             attempt.hear(rank, message)
             if not attempt.stepped:
                 return
+
             self._report_level(attempt)
-            have_all = len(attempt.stepped) == self._context.local_world_size
-            if have_all and isinstance(message, messages.FirstStep) and self._context.is_replica:
+            all_stepped = len(attempt.stepped) == self._context.local_world_size
+            if all_stepped and isinstance(message, messages.FirstStep) and self._context.is_replica:
                 self.stepped = Stepped(generation=generation, node_id="", incarnation="", step=message.step)
-            if marks is not None and have_all:
-                marks.first_step_ms = marks.first_step_ms or now_ms()
+            if timestamps is not None and all_stepped and not timestamps.first_step_ms:
+                timestamps.first_step_ms = now_ms()
+
             # A repeated step may show later that the recovery was not exact.
-            now = attempt.continuation
-            self.records = tuple(_with_level(r, now) if r.generation == generation else r for r in self.records)
+            resume = attempt.continuation
+            self.records = tuple(
+                _with_level(record, resume) if record.generation == generation else record for record in self.records
+            )
         self._context.poke()
 
     def look(self, worker_group: WorkerGroup) -> None:
         """Note the times of the attempt, and report it when the new workers have completed their first step."""
         with self._lock:
             attempt = self._attempt
-            marks = self._marks
+            timestamps = self._marks
             started_ms = worker_group.started_ms
-            if attempt is None or marks is None:
+            if attempt is None or timestamps is None:
                 return
-            if worker_group.generation < marks.generation and worker_group.stopped_ms is not None:
-                marks.stopped_ms = worker_group.stopped_ms
-            if worker_group.generation != marks.generation or started_ms is None:
+            if worker_group.generation < timestamps.generation and worker_group.stopped_ms is not None:
+                timestamps.stopped_ms = worker_group.stopped_ms
+            if worker_group.generation != timestamps.generation or started_ms is None:
                 return
-            marks.started_ms = started_ms
-            is_early = marks.restored_ms is None and not attempt.stepped and not self._is_in_loop
-            if is_early and worker_group.current and all(map(_is_in_loop, worker_group.current)):
-                self._is_in_loop, marks.set_up_ms = True, now_ms()
+
+            timestamps.started_ms = started_ms
+            was_in_setup = timestamps.restored_ms is None and not attempt.stepped and not self._is_in_loop
+            if was_in_setup and worker_group.current and all(map(_is_in_loop, worker_group.current)):
+                self._is_in_loop = True
+                timestamps.set_up_ms = now_ms()
+
             self._is_blind = attempt.plan.from_generation > 0 and (not attempt.made or worker_group.step is None)
-            is_late = self._is_blind and now_ms() - started_ms > FIRST_STEP_MS and not worker_group.has_failure
-            has_ended = marks.restored_ms is not None and worker_group.succeeded == marks.generation
-            if has_ended and not attempt.stepped and attempt.plan.from_generation > 0:
+            has_timed_out = self._is_blind and now_ms() - started_ms > FIRST_STEP_MS and not worker_group.has_failure
+            has_finished = timestamps.restored_ms is not None and worker_group.succeeded == timestamps.generation
+            if has_finished and not attempt.stepped and attempt.plan.from_generation > 0:
                 attempt.ended_without_step()
-                self._complete(attempt, replace(marks, first_step_ms=marks.restored_ms))
-            elif marks.first_step_ms is not None or not self._context.attach or is_late:
-                self._complete(attempt, marks)
+                self._complete(attempt, replace(timestamps, first_step_ms=timestamps.restored_ms))
+            elif timestamps.first_step_ms is not None or not self._context.attach or has_timed_out:
+                self._complete(attempt, timestamps)
 
     def _report_level(self, attempt: Attempt) -> None:
         """Report once that the level is lower than ``exact``."""
-        now = attempt.continuation
+        resume = attempt.continuation
         plan = attempt.plan
-        if not now.level or depth(now.level) <= depth(self._reported):
+        if not resume.level or depth(resume.level) <= depth(self._reported):
             return
-        before = self._before if depth(self._before) < depth(now.level) else "exact"
-        self._before = self._reported = now.level
-        fields = {"from": before, "to": now.level, "reason": now.reason, "steps_lost": now.steps_lost, "step": now.step}
+
+        previous_level = "exact"
+        if depth(self._before) < depth(resume.level):
+            previous_level = self._before
+        self._before = resume.level
+        self._reported = resume.level
+        fields = {
+            "from": previous_level,
+            "to": resume.level,
+            "reason": resume.reason,
+            "steps_lost": resume.steps_lost,
+            "step": resume.step,
+        }
         self._context.events.emit("resume_degraded", plan.generation, **fields)
-        where = LEVELS[now.level].continues_from.format(now.step)
-        if plan.fallback.failures and now.level not in RESTORED:
+
+        source = LEVELS[resume.level].continues_from.format(resume.step)
+        remedy = ""
+        if plan.fallback.failures and resume.level not in RESTORED:
             remedy = f". {REMEDY}"
-        else:
-            remedy = ""
-        if now.steps_lost is None:
+        if resume.steps_lost is None:
             steps = "its steps"
         else:
-            steps = counted(now.steps_lost, "step")
-        log.warning("the program continues from %s and repeats %s: %s%s", where, steps, now.reason, remedy)
+            steps = counted(resume.steps_lost, "step")
+        log.warning("the program continues from %s and repeats %s: %s%s", source, steps, resume.reason, remedy)
 
     def _complete(self, attempt: Attempt, marks: Marks) -> None:
         self._marks = None
         self._report_level(attempt)
-        now = attempt.continuation
+        resume = attempt.continuation
         phases = marks.phases()
         generation = marks.generation
         is_start = attempt.plan.from_generation == 0
+        heal_fields = {}
         if self.participation is not None:
-            healed = {"healed_from": self.participation.sender}
-        else:
-            healed = {}
-        parts = combined(marks.start_parts.values())
-        if now.level or not is_start:  # a new job that continues from files has tried the resume, too
+            heal_fields["healed_from"] = self.participation.sender
+        start_parts = combined(marks.start_parts.values()) or None
+
+        if resume.level or not is_start:  # a new job that continues from files has tried the resume, too
             record = Recovered(
-                generation=generation, node_id=self._context.me.node_id, cause=marks.cause, phases=phases
+                generation=generation,
+                node_id=self._context.me.node_id,
+                cause=marks.cause,
+                phases=phases,
+                healed_from=heal_fields.get("healed_from"),
+                start_parts=start_parts,
             )
-            record = replace(record, healed_from=healed.get("healed_from"), start_parts=parts or None)
-            self.records = (*self.records, _with_level(record, now))
+            self.records = (*self.records, _with_level(record, resume))
             self._context.poke()
         if is_start:
             return
-        result = {"exact": now.level == "exact", "level": now.level, "reason": now.reason, "steps_lost": now.steps_lost}
-        result |= {"verified": now.verified, "start_parts": parts or None}
-        self._context.events.emit("recovery_completed", generation, cause=marks.cause, **result, **healed, **phases)
+
+        self._context.events.emit(
+            "recovery_completed",
+            generation,
+            cause=marks.cause,
+            exact=resume.level == "exact",
+            level=resume.level,
+            reason=resume.reason,
+            steps_lost=resume.steps_lost,
+            verified=resume.verified,
+            start_parts=start_parts,
+            **heal_fields,
+            **phases,
+        )
         if marks.first_step_ms is None and self._context.attach:
             log.info("generation %d: the workers reported no optimizer step in %d s", generation, FIRST_STEP_MS // 1000)
         elif phases["total_s"] is not None:
-            done = LEVELS[now.level].done if now.level else "restarted in"
-            if self._context.is_replica:
-                what = "this replica trains again after"
-            else:
-                what = done
-            if now.level:
-                how = f": from step {now.step}, level {now.level}, steps lost: {now.steps_lost}"
-            else:
-                how = ""
-            attempts = f", after {marks.attempts} attempts" if marks.attempts > 1 else ""
-            total_s = marks.earlier_s + phases["total_s"]
-            log.info("%s %.2f s%s (generation %d%s)", what, total_s, how, generation, attempts)
+            self._log_completion(resume, marks, marks.earlier_s + phases["total_s"])
+
+    def _log_completion(self, resume: Continuation, timestamps: Marks, total_s: float) -> None:
+        if self._context.is_replica:
+            headline = "this replica trains again after"
+        elif resume.level:
+            headline = LEVELS[resume.level].done
+        else:
+            headline = "restarted in"
+
+        details = ""
+        if resume.level:
+            details = f": from step {resume.step}, level {resume.level}, steps lost: {resume.steps_lost}"
+        attempts = ""
+        if timestamps.attempts > 1:
+            attempts = f", after {timestamps.attempts} attempts"
+        log.info("%s %.2f s%s (generation %d%s)", headline, total_s, details, timestamps.generation, attempts)
 
 
 def _made_no_step(plans: Sequence[Plan], generation: int) -> bool:
     """Return whether this generation is the one before the last of ``plans``, and a restart that made no step."""
     if len(plans) < 2:
         return False
-    before, plan = plans[-2:]
-    return before.generation == generation and before.from_generation > 0 and plan.steps_made <= before.recovery_step
+    previous, plan = plans[-2:]
+    return (
+        previous.generation == generation and previous.from_generation > 0 and plan.steps_made <= previous.recovery_step
+    )
 
 
 def _is_in_loop(worker: WorkerProcess) -> bool:
@@ -258,5 +317,11 @@ def _is_in_loop(worker: WorkerProcess) -> bool:
 
 
 def _with_level(record: Recovered, now: Continuation) -> Recovered:
-    record = replace(record, verified=now.verified, proved_by=now.proved_by)
-    return replace(record, level=now.level, reason=now.reason, steps_lost=now.steps_lost)
+    return replace(
+        record,
+        level=now.level,
+        reason=now.reason,
+        steps_lost=now.steps_lost,
+        verified=now.verified,
+        proved_by=now.proved_by,
+    )

@@ -35,16 +35,18 @@ log = logging.getLogger("lmres")
 LONG_WAIT_MS = 30_000
 """A start says what it waits for after this long, and what has changed after twice the time so far."""
 NOT_KEPT = (
-    "step %d is not written to files although checkpoint.durable.keep_every names it: it could not be captured on all"
-    " ranks"
+    "skipped the checkpoint of step %d that checkpoint.durable.keep_every asks for: not all ranks could take a snapshot"
+    " of that step"
 )
 OVERDUE = (
-    "a fault would cost more than planned: rank %d has made %d steps (%.1f s) without a capture, because no memory"
-    " was free for it. The copies are too slow, or the state outgrows its memory. Training goes on; 'lmres status'"
-    " shows the lag, and this warning is not repeated"
+    "a failure would lose more steps than planned: rank %d ran %d steps (%.1f s) without a snapshot, because no"
+    " snapshot memory was free. Replication to other nodes is too slow, or the state is too large for the memory limit."
+    " Training continues; 'lmres status' shows the lag, and this warning is not repeated"
 )
-IN_RESERVE = "this node is now out of use until a slot has no other node, or until 'lmres readmit %s': %s"
-OUT_OF_USE = "this node is now out of use until it is readmitted with 'lmres readmit %s': %s"
+IN_RESERVE = (
+    "this node is now excluded from training until no other node can fill a slot, or until 'lmres readmit %s': %s"
+)
+OUT_OF_USE = "this node is now excluded from training until it is readmitted with 'lmres readmit %s': %s"
 _FAILED_CHECKS = ("the replay failed", "its state cannot be digested")
 _NO_RANK = -1
 _LOG_LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING}
@@ -78,22 +80,21 @@ class AgentReporter:
     @property
     def facts(self) -> tuple[object, ...]:
         """Records for the store."""
-        more = (self.recoveries.stepped, self._coverage.record, self._unsought.record)
-        return (*self.recoveries.records, *filter(None, more))
+        records = (self.recoveries.stepped, self._coverage.record, self._unsought.record)
+        return (*self.recoveries.records, *filter(None, records))
 
     def report(self, outcome: Outcome, worker_group: WorkerGroup, keeping: VaultSummary | None, *, warm: int) -> None:
         """Report what a round has changed. ``keeping``: the last status of the vault. ``warm``: the warm workers."""
         self._report_declined()
         if keeping is not None:
             self._warn_of_vault(keeping)
-        if self._context.is_replica and (config := self._agent.view.config) is not None:
-            replica = {} if outcome.slot is None else {"replica": outcome.group}
-            self._events.add_to_each(run_token=config.token, **replica)
-            self._first_rank = self._context.first_rank(outcome.plan) if outcome.plan is not None else 0
-        for note in outcome.notes:
-            self._report_note(note)
-        self._has_seen_plan |= any(note.event == "plan_committed" for note in outcome.notes)
+        if self._context.is_replica:
+            self._update_replica_fields(outcome)
+        for pending in outcome.notes:
+            self._report_note(pending)
+        self._has_seen_plan |= any(pending.event == "plan_committed" for pending in outcome.notes)
         self._report_standing(outcome)
+
         plan = outcome.plan
         if plan is not None and outcome.slot is not None:
             self._report_started(plan, outcome.slot, worker_group)
@@ -107,6 +108,7 @@ class AgentReporter:
         elif plan is not None and plan.action == "stop":
             self._skipped.follow(plan)
         self._coverage.look(worker_group, keeping, now_ms())
+
         if outcome.end is not None and outcome.end.run_over and self.is_new("end"):
             self._report_end(outcome.end)
         if plan is not None and self._warm_reported != plan.generation and warm >= self._context.local_world_size:
@@ -114,6 +116,19 @@ class AgentReporter:
             if started or outcome.standing == "standby":  # otherwise this start is about to use them
                 self._warm_reported = plan.generation
                 self._events.emit("warm_workers_ready", plan.generation, workers=warm)
+
+    def _update_replica_fields(self, outcome: Outcome) -> None:
+        config = self._agent.view.config
+        if config is None:
+            return
+        if outcome.slot is None:
+            self._events.add_to_each(run_token=config.token)
+        else:
+            self._events.add_to_each(run_token=config.token, replica=outcome.group)
+        if outcome.plan is None:
+            self._first_rank = 0
+        else:
+            self._first_rank = self._context.first_rank(outcome.plan)
 
     def is_new(self, what: object) -> bool:
         """Return whether this is asked for the first time."""
@@ -124,14 +139,18 @@ class AgentReporter:
     def _report_declined(self) -> None:
         """Report each rehearsal and each rollback that does not take place, unless it was before this agent's time."""
         view = self._agent.view
-        found: list[tuple[Stored, Declined | RollbackDeclined]] = [*view.under(Declined), *view.under(RollbackDeclined)]
-        for stored, record in found:
+        declined: list[tuple[Stored, Declined | RollbackDeclined]] = [
+            *view.under(Declined),
+            *view.under(RollbackDeclined),
+        ]
+        for stored, record in declined:
             if self.is_new(record) and stored.revision > view.revision_of(Member, self._agent.me.node_id):
                 if isinstance(record, Declined):
                     event = "rehearsal_declined"
                 else:
                     event = "rollback_declined"
-                log.warning("no %s, training continues: %s", event.removesuffix("_declined"), plain_text(record.reason))
+                request = event.removesuffix("_declined")
+                log.warning("%s declined, training continues: %s", request, plain_text(record.reason))
                 self._events.emit(event, view.generation, reason=record.reason)
 
     def _report_note(self, note: EventNote) -> None:
@@ -143,30 +162,36 @@ class AgentReporter:
                 self.recoveries.noticed(generation, suspect["node_id"], fields["failure_class"], fields.get("replica"))
             self._log_fault(generation, fields, is_report=note.is_report)
         elif note.event == "agent_refused":
-            log.warning("node %s on host %s can not join: %s", fields["refused"], fields["host"], fields["reason"])
+            log.warning("node %s on host %s cannot join: %s", fields["refused"], fields["host"], fields["reason"])
         elif note.event == "growth_declined":
-            log.warning("the group does not grow now, training continues: %s", fields["reason"])
+            log.warning("cannot add nodes to the worker group now, training continues: %s", fields["reason"])
         elif note.event == "plan_committed":
             self._log_plan(generation, fields)
 
     def _log_fault(self, generation: int, fields: Mapping[str, Any], *, is_report: bool) -> None:
         """Log the first fault of its class, but no echo of another one. The plan names the cause in any case."""
         replica = fields.get("replica")
-        kind = fields["failure_class"]
-        is_primary = all(each.get("weight", "primary") == "primary" for each in fields["evidence"])
-        is_first = generation > self._faults.get((replica, kind), (-1, ""))[0]
-        is_news = (is_primary and is_first) or traits_of(kind).workers == "running"  # no plan may follow those
-        if kind == "bad_numbers":  # each node reports it
-            is_news = self.is_new((generation, fields["evidence"][0]["step"], is_report))
-        if is_news:
-            self._faults[replica, kind] = generation, fields["detail"]
+        failure_class = fields["failure_class"]
+        is_primary = all(evidence.get("weight", "primary") == "primary" for evidence in fields["evidence"])
+        last_generation, _ = self._faults.get((replica, failure_class), (None, ""))
+        is_first = last_generation is None or generation > last_generation
+        should_warn = (is_primary and is_first) or traits_of(
+            failure_class
+        ).workers == "running"  # no plan may follow those
+        if failure_class == "bad_numbers":  # each node reports it
+            should_warn = self.is_new((generation, fields["evidence"][0]["step"], is_report))
+        level = logging.DEBUG
+        if should_warn:
+            self._faults[replica, failure_class] = generation, fields["detail"]
+            level = logging.WARNING
+
         # A replica runs by a plan of its own, which may be older than the last one in the log.
         if replica is None:
-            where = f"generation {generation}"
+            scope = f"generation {generation}"
         else:
-            where = f"replica {replica}"
-        what = "observed" if is_report else "fault"
-        log.log(logging.WARNING if is_news else logging.DEBUG, "%s in %s (%s): %s", what, where, kind, fields["detail"])
+            scope = f"replica {replica}"
+        label = "observed" if is_report else "fault"
+        log.log(level, "%s in %s (%s): %s", label, scope, failure_class, fields["detail"])
 
     def _log_plan(self, generation: int, fields: Mapping[str, Any]) -> None:
         """Log what a plan does, and its cause unless that is in the log."""
@@ -176,49 +201,64 @@ class AgentReporter:
         cause = plan.cause if plan is not None else None
         if cause is not None and (fields["from_generation"], cause.headline()) in self._faults.values():
             reason = reason.replace(f"{cause.headline()}; ", "", 1).replace(f" ({cause.detail})", "")
+
         is_past = not self._has_seen_plan and generation < view.generation  # before this agent joined
-        is_plain = is_past or (generation == 1 and not fields["recovery_step"])
-        level = logging.DEBUG if is_plain else logging.INFO
+        is_routine = is_past or (generation == 1 and not fields["recovery_step"])
+        level = logging.DEBUG if is_routine else logging.INFO
         log.log(level, "plan %s: %s: %s", fields["plan_id"], fields["action"], reason)
 
     def _report_standing(self, outcome: Outcome) -> None:
         # Before the first plan every node that waits may still become active.
-        standing = outcome.standing if self._agent.view.generation > 0 else "joining"
-        if standing != self._standing:
-            self._standing = standing
-            if standing in ("quarantined", "standby"):
-                view = self._agent.view
-                me = self._agent.me
-                held = view.quarantine_reason(me.node_id)
-                self._events.emit("agent_parked", view.generation, address=me.address, reason=held or standing)
-                if held is None:
-                    log.info("this node is now a standby")
-                elif me.node_id in view.reserve_ids():
-                    log.info(IN_RESERVE, me.node_id, held)
-                else:
-                    log.info(OUT_OF_USE, me.node_id, held)
-        shown = f"{standing}: {outcome.waiting_for}"
+        status = outcome.standing if self._agent.view.generation > 0 else "joining"
+        if status != self._standing:
+            self._standing = status
+            if status in ("quarantined", "standby"):
+                self._report_parked(status)
+
+        line = f"{status}: {outcome.waiting_for}"
         waited_ms = now_ms() - self._began_ms
-        is_long = standing == "joining" and waited_ms > self._wait_ms and shown != self._told_wait and not outcome.alert
-        if is_long:
-            self._told_wait = shown
+        is_slow_start = status == "joining" and waited_ms > self._wait_ms
+        reports_wait = is_slow_start and line != self._told_wait and not outcome.alert
+        if reports_wait:
+            self._told_wait = line
             self._wait_ms = 2 * waited_ms
-        if (is_long or shown != self._shown) and outcome.standing != "ended":
-            self._shown = shown
-            log.log(logging.WARNING if outcome.alert else logging.INFO if is_long else logging.DEBUG, "%s", shown)
+
+        if (reports_wait or line != self._shown) and outcome.standing != "ended":
+            self._shown = line
+            if outcome.alert:
+                log.warning("%s", line)
+            elif reports_wait:
+                log.info("%s", line)
+            else:
+                log.debug("%s", line)
+
+    def _report_parked(self, status: str) -> None:
+        view = self._agent.view
+        me = self._agent.me
+        quarantine_reason = view.quarantine_reason(me.node_id)
+        self._events.emit("agent_parked", view.generation, address=me.address, reason=quarantine_reason or status)
+        if quarantine_reason is None:
+            log.info("this node is now a standby")
+        elif me.node_id in view.reserve_ids():
+            log.info(IN_RESERVE, me.node_id, quarantine_reason)
+        else:
+            log.info(OUT_OF_USE, me.node_id, quarantine_reason)
 
     def _report_started(self, plan: Plan, slot: int, worker_group: WorkerGroup) -> None:
-        if worker_group.started_ms is None or not self._started_reported < plan.generation == worker_group.generation:
+        if worker_group.started_ms is None or worker_group.generation != plan.generation:
             return
+        if plan.generation <= self._started_reported:
+            return
+
         self._started_reported = plan.generation
-        size = self._context.local_world_size
+        local_world_size = self._context.local_world_size
         workers = sorted(worker_group.current, key=lambda worker: worker.place.local_rank)
         self._events.emit(
             "generation_started",
             plan.generation,
             slot=plan.first_slot + slot,
-            world_size=self._context.world_nodes(plan) * size,
-            ranks=[self._first_rank + slot * size + worker.place.local_rank for worker in workers],
+            world_size=self._context.world_nodes(plan) * local_world_size,
+            ranks=[self._first_rank + slot * local_world_size + worker.place.local_rank for worker in workers],
             pids=[worker.training_pid for worker in workers],
             resume_step=plan.recovery_step,
         )
@@ -227,10 +267,10 @@ class AgentReporter:
         self.recoveries.settle()
         outcome = "succeeded" if end.exit_code == 0 else "failed"
         view = self._agent.view
-        stopped = was_stopped(self._agent.view, end.exit_code)
+        stopped = was_stopped(view, end.exit_code)
         self._events.emit("run_finished", view.generation, outcome=outcome, reason=end.reason, stopped=stopped)
-        has_news = self._context.is_replica or self._context.policy.checkpoint.durable.directory is not None
-        if end.exit_code == 0 and has_news:  # which replicas were missing, and which step is in files
+        has_details = self._context.is_replica or self._context.policy.checkpoint.durable.directory is not None
+        if end.exit_code == 0 and has_details:  # which replicas were missing, and which step is in files
             log.info("the run has succeeded: %s", end.reason)
 
     def worker_note(self, worker: WorkerProcess, message: messages.LinkMessage) -> None:
@@ -238,8 +278,9 @@ class AgentReporter:
         generation = worker.place.generation
         rank = worker.place.rank
         emit = self._events.emit
-        for part in (self.recoveries, self._coverage, self._unsought):
-            part.worker_note(generation, rank, message)
+        for reporter in (self.recoveries, self._coverage, self._unsought):
+            reporter.worker_note(generation, rank, message)
+
         is_current = generation == self._agent.generation  # older workers lose their vault when they are stopped
         extra = of_rank(generation, rank)
         match message:
@@ -272,10 +313,10 @@ class AgentReporter:
 
     def _warn_of_vault(self, keeping: VaultSummary) -> None:
         """Log once what ``lmres status`` warns of while it lasts."""
-        slow = slow_write(keeping.write_s, self._context.policy.recovery.leave_within_s)
-        for name, text in (("detour", keeping.detour), ("slow_write", slow)):
-            if text and self.is_new(name):
-                log.warning("%s", text)
+        slow_write_warning = slow_write(keeping.write_s, self._context.policy.recovery.leave_within_s)
+        for name, warning in (("detour", keeping.detour), ("slow_write", slow_write_warning)):
+            if warning and self.is_new(name):
+                log.warning("%s", warning)
 
     def vault_event(self, event: vault_events.VaultEvent) -> None:
         """Report an event of the vault. Runs in the thread of the vault."""
@@ -307,7 +348,7 @@ class AgentReporter:
             case vault_events.CheckCoverageChanged():
                 self._covered_note(event, generation)
             case vault_events.NoMemoryForAnchors():
-                reason = f"no memory for older states, such as one that a replay has verified: {event.reason}"
+                reason = f"no memory for older snapshots, such as the last one checked for corruption: {event.reason}"
                 log.warning("vault: %s", reason)
                 emit("protection_off", generation, adapter="vault", parts=["anchor"], reason=reason)
 
@@ -319,17 +360,17 @@ class AgentReporter:
     def _covered_note(self, event: vault_events.CheckCoverageChanged, generation: int) -> None:
         """Report which ranks have a replica to compare their state, or their replays, with."""
         if event.check == "state":
-            what = "the state is"
+            subject = "the state is"
         else:
-            what = "replayed parts of the model are"
+            subject = "replayed parts of the model are"
         compared = [self._first_rank + rank for rank in event.ranks]
-        alone = [self._first_rank + rank for rank in event.alone]
+        uncompared = [self._first_rank + rank for rank in event.alone]
         if compared:
-            reason = f"{what} compared between {ranks(compared)}"
+            reason = f"{subject} compared between {ranks(compared)}"
             self._events.emit("protection_armed", generation, adapter="vault", parts=["corruption"], reason=reason)
-        if alone:
-            why = event.reason or "no other rank holds the same"
-            reason = f"{what} not compared on {ranks(alone)}: {why}"
+        if uncompared:
+            explanation = event.reason or "no other rank holds the same data"
+            reason = f"{subject} not compared on {ranks(uncompared)}: {explanation}"
             log.debug("vault: %s", reason)
             self._events.emit("protection_off", generation, adapter="vault", parts=["corruption"], reason=reason)
 
@@ -360,9 +401,12 @@ class SkippedFiles:
     def follow(self, plan: Plan) -> None:
         """Log what this plan does without. While a run ends, files are still being written."""
         with self._lock:
-            is_end = plan.action == "stop"
-            self._restored = 0 if is_end else plan.recovery_step
-            self._tell([] if is_end else self._listed)
+            if plan.action == "stop":
+                self._restored = 0
+                self._tell([])
+            else:
+                self._restored = plan.recovery_step
+                self._tell(self._listed)
 
     def stepped(self) -> None:
         """Log the files for which the restore has found other copies."""
@@ -370,8 +414,11 @@ class SkippedFiles:
             self._tell([])
 
     def _tell(self, listed: list[Damage]) -> None:
-        found = [*self._read, *listed]
+        damaged_files = [*self._read, *listed]
         self._read = []
-        for line in skipped((damage for damage in found if damage not in self._told), self._restored):
+        unreported = (damage for damage in damaged_files if damage not in self._told)
+        for line in skipped(unreported, self._restored):
             log.warning("%s", plain_text(line))
-        self._told.update(damage for damage in found if damage.kind != "missing" or damage.step > self._restored)
+        self._told.update(
+            damage for damage in damaged_files if damage.kind != "missing" or damage.step > self._restored
+        )
