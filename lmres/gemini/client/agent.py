@@ -68,19 +68,22 @@ class Vault:
             self._sock.sendall(pack(messages.AgentHello(options)))
             welcome = read_message(self._sock.recv, messages.MAX_MESSAGE_BYTES)
             if not isinstance(welcome, messages.AgentWelcome):
-                raise RecordError(f"expected a welcome, received {welcome!r:.200}")
+                raise RecordError(f"expected a handshake reply from the vault, received {welcome!r:.200}")
         except BaseException:
             self._sock.close()
             raise
+
         # The reading thread may wait forever, but a writer must not. So only sending has a timeout.
         self._sock.settimeout(None)
         self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, struct.pack("@ll", int(CALL_S), 0))
+
         self.pid = welcome.pid
         self.address = welcome.address
         self.port = welcome.port
         self.adopted = process is None
         self.listed = messages.Frozen(copies=(), ever=False, problem="")
         """The last answer to ``freeze`` or ``snapshots``."""
+
         self._process = process
         self._on_event = on_event
         self._send_lock = threading.Lock()
@@ -90,6 +93,7 @@ class Vault:
         self._gone = ""
         self._killed = ""
         self._ending = False
+
         self._thread = threading.Thread(target=self._read, name="lmres-vault-agent", daemon=True)
         self._thread.start()
 
@@ -99,6 +103,7 @@ class Vault:
         path = state_dir / SOCKET_NAME
         with contextlib.suppress(OSError, RecordError):
             return cls(path, options, None, on_event, CALL_S)
+
         process = _spawn(path, options)
         try:
             return cls(path, options, process, on_event, START_S)
@@ -106,10 +111,8 @@ class Vault:
             process.kill()
             with contextlib.suppress(subprocess.TimeoutExpired):
                 process.wait(5.0)
-            tail = "(none)"
-            with contextlib.suppress(OSError):
-                tail = (state_dir / LOG_NAME).read_text(errors="replace").strip().rpartition("\n")[2] or "(empty)"
-            raise VaultError(f"the vault did not start ({error}); the last line of its log: {tail}") from error
+            last_line = _last_log_line(state_dir / LOG_NAME)
+            raise VaultError(f"the vault did not start ({error}); the last line of its log: {last_line}") from error
 
     def assign(self, assignment: Assignment) -> None:
         """Set the task of a generation. If there is something to restore, ``prepare`` comes first."""
@@ -128,7 +131,7 @@ class Vault:
 
     def _copies(self, frozen: messages.Result) -> tuple[Copy, ...]:
         if not isinstance(frozen, messages.Frozen):
-            raise VaultError(f"the vault did not list its snapshots: {frozen!r:.80}")
+            raise VaultError(f"expected a list of snapshots from the vault, received {frozen!r:.80}")
         self.listed = frozen
         return frozen.copies
 
@@ -158,7 +161,7 @@ class Vault:
         except VaultError:
             status = self._call(messages.GetStatus(), ANSWER_S)
         if not isinstance(status, messages.Status):
-            raise VaultError(f"the vault sent a status that is not valid: {status!r:.80}")
+            raise VaultError(f"the vault sent an invalid status: {status!r:.80}")
         return status.fields
 
     @property
@@ -181,6 +184,7 @@ class Vault:
         except VaultError as error:
             self.kill(str(error))
         self._thread.join(timeout_s)
+
         if self._process is not None:
             try:
                 self._process.wait(timeout_s)
@@ -200,38 +204,43 @@ class Vault:
         self._reader.close()
 
     def _call(self, order: messages.Order, timeout_s: float = CALL_S) -> messages.Result:
-        what = type(order).__name__
+        request_name = type(order).__name__
         with self._changed:
             self._number += 1
-            number = self._number
+            request_id = self._number
+
         try:
             with self._send_lock:
                 if self._gone:
                     raise VaultError(self._gone)
-                self._sock.sendall(pack(messages.Request(id=number, order=order)))
+                self._sock.sendall(pack(messages.Request(id=request_id, order=order)))
         except OSError as error:
             if isinstance(error, ConnectionError):
                 self._thread.join(1.0)  # it sees the same error and marks the vault as gone
-            if isinstance(error, ConnectionError):
-                why = "is gone"
+                problem = "is gone"
             else:
-                why = "does not read its messages"
-            raise VaultError(f"the vault (process {self.pid}) {why}: {error.strerror or error}") from error
+                problem = "is not reading its messages"
+            raise VaultError(f"the vault (process {self.pid}) {problem}: {error.strerror or error}") from error
+
         with self._changed:
-            self._changed.wait_for(lambda: number in self._answers or self._gone, timeout_s)
-            if number not in self._answers:
-                why = f"the vault (process {self.pid}) did not answer {what} within {timeout_s:g} s"
-                raise VaultError(self._gone or why)
-            result = self._answers.pop(number)
+            self._changed.wait_for(lambda: request_id in self._answers or self._gone, timeout_s)
+            if request_id not in self._answers:
+                if self._gone:
+                    raise VaultError(self._gone)
+                raise VaultError(
+                    f"the vault (process {self.pid}) did not answer the {request_name} request within {timeout_s:g} s"
+                )
+            result = self._answers.pop(request_id)
+
         if isinstance(result, messages.ClientRefused):
-            raise VaultError(f"the vault refused {what}: {result.why}")
+            raise VaultError(f"the vault refused the {request_name} request: {result.why}")
         return result
 
     def _read(self) -> None:
-        why = "it closed the connection"
+        reason = "it closed the connection"
         try:
-            while (found := self._reader.read()) is not None:
-                message, _ = found
+            while (received := self._reader.read()) is not None:
+                message, _ = received
                 if isinstance(message, messages.Answer):
                     with self._changed:
                         self._answers[message.id] = message.result
@@ -239,16 +248,20 @@ class Vault:
                 elif isinstance(message, messages.Event):
                     self._receive_event(message)
         except (OSError, RecordError, ValueError) as error:
-            why = str(error)
+            reason = str(error)
+
         with self._changed:
-            self._gone = f"the vault (process {self.pid}) is gone: {self._killed or why}"
+            self._gone = f"the vault (process {self.pid}) is gone: {self._killed or reason}"
             self._changed.notify_all()
-        if not self._ending:
-            if self._process is not None:
-                with contextlib.suppress(subprocess.TimeoutExpired):
-                    self._process.wait(1.0)  # so that no zombie is left
-            killed = self._process is not None and self._process.returncode == -signal.SIGKILL and not self._killed
-            self._emit(vault_events.VaultDied(reason=self._gone, pid=self.pid, killed=killed))
+        if self._ending:
+            return
+
+        killed_externally = False
+        if self._process is not None:
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                self._process.wait(1.0)  # so that no zombie is left
+            killed_externally = self._process.returncode == -signal.SIGKILL and not self._killed
+        self._emit(vault_events.VaultDied(reason=self._gone, pid=self.pid, killed=killed_externally))
 
     def _receive_event(self, message: messages.Event) -> None:
         try:
@@ -263,15 +276,27 @@ class Vault:
             self._on_event(event)
 
 
+def _last_log_line(path: Path) -> str:
+    try:
+        text = path.read_text(errors="replace")
+    except OSError:
+        return "(none)"
+    _, _, last_line = text.strip().rpartition("\n")
+    return last_line or "(empty)"
+
+
 def _spawn(path: Path, options: VaultOptions) -> subprocess.Popen[bytes]:
     """Start the process. The socket is bound here, so that early connections wait in the listen queue."""
     try:
-        listener, log_path = unix.listen(path), path.parent / LOG_NAME
+        listener = unix.listen(path)
+        log_path = path.parent / LOG_NAME
     except OSError as error:  # its folder was removed, or the disk is full
         try:
-            listener, log_path = unix.listen_without_file(path), Path(os.devnull)
+            listener = unix.listen_without_file(path)
+            log_path = Path(os.devnull)
         except OSError:
             raise VaultError(f"the vault's socket {path} cannot be created: {error.strerror or error}") from error
+
     try:
         return start_detached(
             "lmres.gemini.vault.main",

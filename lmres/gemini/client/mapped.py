@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from lmres.gemini.populate import FORGET, POPULATE, READ_AHEAD, REMOVE, advise
 from lmres.gemini.protocol import messages
@@ -73,7 +73,7 @@ class Restored:
         shared = _map_readonly(fds[0], found.shared_length)
         own = _map_readonly(fds[1], found.own_length)
         size = len(shared) + len(own)
-        (step, origin) = found.key
+        step, origin = found.key
         return Restored(
             step=step, origin=origin, source=found.source, shared=shared, own=own, bytes=size, fetch_ms=found.fetch_ms
         )
@@ -81,8 +81,13 @@ class Restored:
     @staticmethod
     def of_own(found: messages.OwnPartFound, fd: int) -> Restored:
         own = _map_readonly(fd, found.own_length)
-        (step, origin) = found.key
+        step, origin = found.key
         return Restored(step=step, origin=origin, source="", shared=_NO_MEMORY, own=own, bytes=found.bytes, fetch_ms=0)
+
+
+class _MappedPart(NamedTuple):
+    view: memoryview
+    file_id: tuple[int, int]
 
 
 class MappedBuffers:
@@ -94,17 +99,18 @@ class MappedBuffers:
         """Whether the worker may be writing to a granted buffer. It stays set if the vault dies."""
         self.used: tuple[memoryview, ...] = ()
         """The mapped memory that has been granted. A buffer that is never granted need not be pinned."""
-        self._parts: dict[tuple[int, str], tuple[memoryview, tuple[int, int]]] = {}  # each with its file
+        self._parts: dict[tuple[int, str], _MappedPart] = {}  # by buffer index and part name
 
     def map(self, message: messages.BufferMemory, fds: list[int]) -> None:
         """Map the parts of a buffer. Memory that is mapped already stays so, since it may be pinned."""
-        parts = {place: part for place, part in self._parts.items() if place[0] != message.buffer}
+        parts = {(buffer, name): part for (buffer, name), part in self._parts.items() if buffer != message.buffer}
         lengths = {"shared": message.shared_bytes, "own": message.own_bytes}
-        for name, fd in zip([name for name in lengths if lengths[name]], fds, strict=True):
+        nonempty_names = [name for name in lengths if lengths[name]]
+        for name, fd in zip(nonempty_names, fds, strict=True):
             part = self._parts.get((message.buffer, name))
-            file = _file_of(fd)
-            if part is None or part[1] != file:
-                part = map_writable(fd, lengths[name]), file
+            file_id = _file_of(fd)
+            if part is None or part.file_id != file_id:
+                part = _MappedPart(map_writable(fd, lengths[name]), file_id)
             parts[message.buffer, name] = part
         self._parts = parts
         self._use()
@@ -113,8 +119,8 @@ class MappedBuffers:
         grant = Grant(
             buffer=message.buffer,
             number=message.number,
-            shared=self._parts[message.buffer, "shared"][0] if message.stores_shared else _NO_MEMORY,
-            own=self._parts[message.buffer, "own"][0],
+            shared=self._parts[message.buffer, "shared"].view if message.stores_shared else _NO_MEMORY,
+            own=self._parts[message.buffer, "own"].view,
             stores_shared=message.stores_shared,
             wants_checksum=message.wants_checksum,
         )
@@ -122,13 +128,16 @@ class MappedBuffers:
         self.grant = grant
 
     def _use(self, *more: memoryview) -> None:
-        used = set(map(id, (*self.used, *more)))
-        self.used = tuple(view for view, _ in self._parts.values() if id(view) in used)
+        granted_ids = set(map(id, (*self.used, *more)))
+        self.used = tuple(part.view for part in self._parts.values() if id(part.view) in granted_ids)
 
     def forget(self) -> tuple[memoryview, ...]:
         """Forget all buffers, and return their memory."""
-        parts, self.used, self.grant, self._parts = self._parts, (), None, {}
-        return tuple(view for view, _ in parts.values())
+        parts = self._parts
+        self.used = ()
+        self.grant = None
+        self._parts = {}
+        return tuple(part.view for part in parts.values())
 
     def give_back(self, views: tuple[memoryview, ...], owner: int, ending: threading.Event) -> None:
         """Release this memory once the worker no longer writes to it, and its ``owner`` has had time to end.
@@ -136,11 +145,14 @@ class MappedBuffers:
         The kernel does not free shared memory when the owner ends. So its pages are freed here, although they are still
         mapped. ``ending`` ends the wait.
         """
-        end_s = time.monotonic() + _LEFT_S
-        while views and (self.is_written or not has_ended(owner)) and time.monotonic() < end_s:
+        deadline_s = time.monotonic() + _LEFT_S
+        while views and (self.is_written or not has_ended(owner)) and time.monotonic() < deadline_s:
             if ending.wait(_POLL_S):
                 break
-        for view in () if self.is_written else views:
+
+        if self.is_written:
+            return
+        for view in views:
             with contextlib.suppress(OSError):  # then the memory is freed with the last mapping
                 advise(view, REMOVE if has_ended(owner) else FORGET)
 
@@ -176,20 +188,22 @@ def _map_readonly(fd: int, length: int) -> memoryview:
     """Map a part to restore. Its page faults take nearly as long as its copy, so a thread takes them beforehand."""
     view = memoryview(mmap.mmap(fd, max(length, 1), mmap.MAP_SHARED, mmap.PROT_READ))
 
-    def ahead() -> None:
+    def read_ahead() -> None:
         with contextlib.suppress(OSError):  # then only the copy is slower
             advise(view, READ_AHEAD)
 
     if length >= _AHEAD_BYTES:
         with contextlib.suppress(RuntimeError):  # no more threads: likewise
-            threading.Thread(target=ahead, name="lmres-read-ahead", daemon=True).start()
+            threading.Thread(target=read_ahead, name="lmres-read-ahead", daemon=True).start()
     return view[:length]
 
 
 def has_ended(pid: int) -> bool:
     try:
         os.kill(pid, 0)
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] in "ZX"
+        _, _, after_command = Path(f"/proc/{pid}/stat").read_text().rpartition(")")
+        process_state = after_command.split()[0]
+        return process_state in "ZX"
     except ProcessLookupError:
         return True
     except (OSError, IndexError):  # unknown
@@ -197,5 +211,5 @@ def has_ended(pid: int) -> bool:
 
 
 def _file_of(fd: int) -> tuple[int, int]:
-    found = os.fstat(fd)
-    return found.st_dev, found.st_ino
+    stat = os.fstat(fd)
+    return stat.st_dev, stat.st_ino

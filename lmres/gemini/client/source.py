@@ -54,22 +54,22 @@ def ask_vaults(
 ) -> list[VaultContents]:
     """Return what these vaults have of a key (None: of all keys), in their order."""
 
-    def ask(peer: VaultPeer) -> VaultContents:
+    def query(peer: VaultPeer) -> VaultContents:
         try:
-            with closing(VaultVisit(peer, run_id=run_id, secret=secret, timeout_s=timeout_s)) as visit:
-                answer = visit.ask(messages.WhichSnapshots(key), messages.Snapshots)
+            with closing(VaultVisit(peer, run_id=run_id, secret=secret, timeout_s=timeout_s)) as connection:
+                answer = connection.ask(messages.WhichSnapshots(key), messages.Snapshots)
         except VaultAway as error:
             return VaultContents(peer=peer, problem=str(error))
         return VaultContents(
             peer=peer,
-            parts_port=visit.parts_port,
-            copy_address=visit.copy_address,
+            parts_port=connection.parts_port,
+            copy_address=connection.copy_address,
             copies=answer.copies,
             kept=answer.kept,
         )
 
     with ThreadPoolExecutor(_AT_ONCE, "vault-ask") as pool:
-        return list(pool.map(ask, vaults))
+        return list(pool.map(query, vaults))
 
 
 @dataclass(eq=False)
@@ -104,32 +104,36 @@ class VaultSource(AbstractContextManager["VaultSource"]):
 
     def copy(self, rank: int) -> Copy:
         """Return the description of this rank's snapshot."""
-        found = self._search(rank, lambda: self._copies.get(rank))
-        if found is not None:
-            return found
-        found = self._fall_back(f"the state of rank {rank}", lambda fallback: fallback.copy(rank))
+        snapshot = self._search(rank, lambda: self._copies.get(rank))
+        if snapshot is not None:
+            return snapshot
+        snapshot = self._fall_back(f"the state of rank {rank}", lambda fallback: fallback.copy(rank))
         with self._lock:
-            return self._copies.setdefault(rank, found)
+            return self._copies.setdefault(rank, snapshot)
 
     def read(self, rank: int, part: str, offset: int, into: memoryview) -> None:
         """Fill ``into`` with the bytes from ``offset`` on of the named part of this rank's snapshot."""
-        wanted = self.copy(rank).part(part)
-        into = into.cast("B") if into.nbytes else into
-        what = f"the {part} part of rank {rank}"
-        if offset < 0 or offset + into.nbytes > wanted.length:
-            raise StateError(f"{what} has {wanted.length} bytes, but {into.nbytes} from {offset} on are wanted")
+        state_part = self.copy(rank).part(part)
+        if into.nbytes:
+            into = into.cast("B")
+        description = f"the {part} part of rank {rank}"
+        if offset < 0 or offset + into.nbytes > state_part.length:
+            raise StateError(
+                f"cannot read {into.nbytes} bytes at offset {offset}: {description} has {state_part.length} bytes"
+            )
         if not into.nbytes:
             return
-        while (holder := self._search(rank, lambda: self._holder_of(wanted))) is not None:
-            if self._read_from(holder, wanted, offset, into):
+
+        while (holder := self._search(rank, lambda: self._holder_of(state_part))) is not None:
+            if self._read_from(holder, state_part, offset, into):
                 return
 
-        def read(fallback: StepSource) -> None:
-            if fallback.copy(rank).part(part) != wanted:
-                raise StateError("the files hold another part than the vaults had")
+        def read_fallback(fallback: StepSource) -> None:
+            if fallback.copy(rank).part(part) != state_part:
+                raise StateError("the checkpoint files differ from the in-memory snapshot of the same step")
             fallback.read(rank, part, offset, into)
 
-        self._fall_back(what, read)
+        self._fall_back(description, read_fallback)
 
     def file_of(self, rank: int, part: str) -> str:
         is_in_memory = self._holder_of(self.copy(rank).part(part)) is not None
@@ -141,7 +145,8 @@ class VaultSource(AbstractContextManager["VaultSource"]):
         """Close the connections. A later read opens new ones."""
         with self._lock:
             while self._pullers:
-                self._pullers.popitem()[1].close()
+                _, puller = self._pullers.popitem()
+                puller.close()
 
     def __exit__(self, *_: object) -> None:
         self.close()
@@ -149,64 +154,87 @@ class VaultSource(AbstractContextManager["VaultSource"]):
     def _search(self, rank: int, find: Callable[[], _Found | None]) -> _Found | None:
         """Ask more vaults until ``find`` returns something, or all have been asked."""
         with self._lock:
-            while (found := find()) is None and self._unasked:
-                likely = [node_id for node_id in self.likely(rank) if node_id in self._unasked]
-                batch = [self._unasked.pop(node_id) for node_id in likely[:1] or list(self._unasked)[:_AT_ONCE]]
+            result = find()
+            while result is None and self._unasked:
+                batch = self._pop_next_batch(rank)
                 answers = ask_vaults(batch, self.key, run_id=self.run_id, secret=self.secret, timeout_s=self.timeout_s)
                 for contents in answers:
-                    if contents.problem:
-                        self._failed[contents.peer.node_id] = contents.problem
-                    for copy in contents.copies:
-                        self._copies.setdefault(copy.rank, replace(copy, has=PART_NAMES))
-                    for part in {part for copy in contents.copies for part in copy.held()}:
-                        self._holders.setdefault(part, []).append(contents)
-            return found
+                    self._record_contents(contents)
+                result = find()
+            return result
+
+    def _pop_next_batch(self, rank: int) -> list[VaultPeer]:
+        likely_nodes = [node_id for node_id in self.likely(rank) if node_id in self._unasked]
+        if likely_nodes:
+            node_ids = likely_nodes[:1]
+        else:
+            node_ids = list(self._unasked)[:_AT_ONCE]
+        return [self._unasked.pop(node_id) for node_id in node_ids]
+
+    def _record_contents(self, contents: VaultContents) -> None:
+        if contents.problem:
+            self._failed[contents.peer.node_id] = contents.problem
+        for copy in contents.copies:
+            self._copies.setdefault(copy.rank, replace(copy, has=PART_NAMES))
+        parts = {part for copy in contents.copies for part in copy.held()}
+        for part in parts:
+            self._holders.setdefault(part, []).append(contents)
 
     def _holder_of(self, part: StatePart) -> VaultContents | None:
-        return next((each for each in self._holders.get(part, ()) if each.peer.node_id not in self._failed), None)
+        for holder in self._holders.get(part, ()):
+            if holder.peer.node_id not in self._failed:
+                return holder
+        return None
 
     def _read_from(self, holder: VaultContents, part: StatePart, offset: int, into: memoryview) -> bool:
         """Read a range. Return False if this holder fails; it is then not chosen again."""
         node_id = holder.peer.node_id
         with self._lock:  # a puller is taken out while it is used, so that no other thread closes it
             puller = self._pullers.pop(node_id, None)
-        limits = PullLimits(idle_s=self.timeout_s, attempts=3)
-        puller = puller or Puller(
-            holder.peer.address,
-            holder.parts_port,
-            run_id=self.run_id,
-            secret=self.secret,
-            limits=limits,
-            copy_address=holder.copy_address if self.has_copy_network else None,
-        )
+        if puller is None:
+            puller = Puller(
+                holder.peer.address,
+                holder.parts_port,
+                run_id=self.run_id,
+                secret=self.secret,
+                limits=PullLimits(idle_s=self.timeout_s, attempts=3),
+                copy_address=holder.copy_address if self.has_copy_network else None,
+            )
+
         try:
             puller.read(part, offset, into)
         except TransferError as error:
             puller.close()
             with self._lock:
                 if isinstance(error, PartMissing):
-                    self._holders[part] = [each for each in self._holders[part] if each is not holder]
+                    self._holders[part] = [other for other in self._holders[part] if other is not holder]
                 else:
                     self._failed[node_id] = f"{node_id}: {error}"
             return False
+
         with self._lock:
             if self._pullers.setdefault(node_id, puller) is not puller:
                 puller.close()
             while len(self._pullers) > _MAX_PULLERS:
-                self._pullers.pop(next(iter(self._pullers))).close()
+                least_recently_used = next(iter(self._pullers))
+                self._pullers.pop(least_recently_used).close()
         return True
 
     def _fall_back(self, what: str, use: Callable[[StepSource], _Found]) -> _Found:
         problems = list(self._failed.values())[:_MAX_SHOWN]
-        is_final = not self._failed
+        is_permanent = not self._failed
         if self.fallback is not None:
             try:
                 return use(self.fallback)
             except VaultError as error:
                 problems.append(str(error))
-                is_final = is_final and isinstance(error, StateError)
-        why = "; ".join([f"no vault can send {what} at step {self.key.step}", *problems])
-        raise StateError(why) if is_final else TransferError(why)
+                if not isinstance(error, StateError):
+                    is_permanent = False
+
+        message = "; ".join([f"no vault can send {what} at step {self.key.step}", *problems])
+        if is_permanent:
+            raise StateError(message)
+        raise TransferError(message)
 
 
 def old_ranks(old: OldGroup, key: Key, options: VaultOptions, *, reader: int) -> VaultSource:
@@ -215,20 +243,23 @@ def old_ranks(old: OldGroup, key: Key, options: VaultOptions, *, reader: int) ->
     ``reader``: the rank of the worker that reads. The source connects to a vault only when it reads.
     """
 
-    def likely(rank: int) -> list[str]:
+    def preferred_nodes(rank: int) -> list[str]:
         holders = old.holders.get(rank // old.local_world_size, ())
         first = reader % max(1, len(holders))  # so that the holders share the load
         return [options.node_id, *holders[first:], *holders[:first]]
 
-    directory = options.durable_directory
+    secret = read_secret(options.secret_file)
+    fallback = None
+    if options.durable_directory is not None:
+        fallback = FilesSource(options.durable_directory, options.run_id, key, one_by_one=_RANKS_READ)
     return VaultSource(
         old.vaults,
         options.run_id,
         key,
-        secret=read_secret(options.secret_file),
-        likely=likely,
+        secret=secret,
+        likely=preferred_nodes,
         has_copy_network=options.copy_address is not None,
-        fallback=None if directory is None else FilesSource(directory, options.run_id, key, one_by_one=_RANKS_READ),
+        fallback=fallback,
     )
 
 
@@ -244,12 +275,13 @@ class StepHold(AbstractContextManager["StepHold"]):
     ) -> None:
         self._visit = VaultVisit(coordinator, run_id=run_id, secret=secret, timeout_s=ASK_S)
         try:
-            held = self._visit.ask(messages.HoldStep(step, in_memory), messages.StepHeld)
+            reply = self._visit.ask(messages.HoldStep(step, in_memory), messages.StepHeld)
         except VaultAway:
             self._visit.close()
             raise
-        self.key: Key | None = held.key
-        self.directory = held.directory
+
+        self.key: Key | None = reply.key
+        self.directory = reply.directory
         self._lost = ""
         self._lock = threading.Lock()
         self._closed = threading.Event()
@@ -274,5 +306,6 @@ class StepHold(AbstractContextManager["StepHold"]):
         self.close()
 
     def _renew(self) -> None:
-        while not self._closed.wait(_PING_S) and not self.why_lost():
-            pass
+        while not self._closed.wait(_PING_S):
+            if self.why_lost():
+                return

@@ -97,6 +97,7 @@ class WorkerVault:
         """How long this state may take from its capture until it is safe, or to be copied back. It only grows."""
         self.safe_after_s = 0.0
         """How long that has taken for the newest safe step."""
+
         self._path = path
         self._hello = messages.WorkerHello(rank=rank, generation=generation, run_id=run_id)
         self._changed = threading.Condition()
@@ -104,6 +105,7 @@ class WorkerVault:
         self._disconnected = f"no vault has answered at {path} yet"  # empty while connected
         self._off = ""  # why this worker will have no vault any more
         self._connection: _VaultConnection | None = None
+
         self._buffers = MappedBuffers()
         self._requests = _Requests()
         self._forced: _Forced | None = None
@@ -121,7 +123,7 @@ class WorkerVault:
         vault = cls(Path(path), rank=rank, generation=generation, run_id=run_id)
         vault._thread.start()
         try:
-            vault._wait(lambda: not vault._disconnected, timeout_s, "the vault's welcome")
+            vault._wait(lambda: not vault._disconnected, timeout_s, "the vault's handshake reply")
         except VaultError:
             vault.close()
             raise
@@ -135,6 +137,7 @@ class WorkerVault:
                 self._connection.shut_down()
         if self._thread.is_alive():
             self._thread.join(5.0)
+
         self._buffers.forget()
         self._release_restored()
         if self._hashes_file is not None:
@@ -153,8 +156,9 @@ class WorkerVault:
         """Say whether any module can be replayed. If none can, no key is certified, and older ones need no buffers."""
         if replays != self._requests.replays:
             self._requests.replays = replays
-            if (asked := self._requests.sizes) is not None:
-                self.reserve(shared_bytes=asked.shared_bytes, own_bytes=asked.own_bytes, layout=asked.layout)
+            sizes = self._requests.sizes
+            if sizes is not None:
+                self.reserve(shared_bytes=sizes.shared_bytes, own_bytes=sizes.own_bytes, layout=sizes.layout)
 
     @property
     def memories(self) -> tuple[memoryview, ...]:
@@ -177,12 +181,17 @@ class WorkerVault:
         self._buffers.is_written = False
         self._check()
         grant = self._buffers.grant
-        wanted = self._requests.sizes
-        if grant is None or wanted is None or (step is not None and step < self.agreed.not_before):
+        sizes = self._requests.sizes
+        if grant is None or sizes is None:
             return None
-        if (grant.stores_shared and len(grant.shared) < wanted.shared_bytes) or len(grant.own) < wanted.own_bytes:
+        if step is not None and step < self.agreed.not_before:
+            return None
+
+        is_shared_too_small = grant.stores_shared and len(grant.shared) < sizes.shared_bytes
+        if is_shared_too_small or len(grant.own) < sizes.own_bytes:
             self.discard(grant)  # it was granted before a larger size was requested
             return None
+
         self._buffers.is_written = True
         return grant
 
@@ -224,12 +233,15 @@ class WorkerVault:
             forced = _Forced(step)
             self._forced = forced
             self._send(messages.Force(step))
+
         if forced.phase is _Phase.ACCEPTED and capture():
             forced.phase = _Phase.SEALED
         if forced.phase is _Phase.SEALED and waits_for_copies:
             forced.phase = _Phase.FLUSHING
             self._send(messages.Flush(step))
-        if forced.phase < (_Phase.FLUSHED if waits_for_copies else _Phase.SEALED):
+
+        final_phase = _Phase.FLUSHED if waits_for_copies else _Phase.SEALED
+        if forced.phase < final_phase:
             return False
         self._forced = None
         return True
@@ -259,26 +271,31 @@ class WorkerVault:
         """
         if self._restore.own is None:  # else the request was made, and may have its answer
             self._restore = _Restore(sources=self._restore.sources)
-            self._requests.restore = request = messages.Await(own_first)
+            request = messages.Await(own_first)
+            self._requests.restore = request
             self.report(request)
         restore = self._restore
-        what = f"the state of rank {self.rank} for generation {self._hello.generation}"
+
+        def has_update() -> bool:
+            return restore.answer is not None or restore.loadings > 0 or (own_first and restore.own is not None)
+
+        description = f"the state of rank {self.rank} for generation {self._hello.generation}"
         while (answer := restore.answer) is None:
             if own_first and restore.own is not None:
                 return replace(restore.own, rest=functools.partial(self.await_restore, timeout_s))
-            self._wait(
-                lambda: restore.answer or restore.loadings or (own_first and restore.own), timeout_s, what, on_wait
-            )
+            self._wait(has_update, timeout_s, description, on_wait)
             if restore.loadings:
                 restore.loadings = 0
                 on_wait()
         restore.own = None
+
         if isinstance(answer, messages.SnapshotNotFound):
             if answer.why:
                 raise StateError(answer.why)
             return None
         if restore.snapshot is None or answer.old is None or answer.options is None:
             return restore.snapshot
+
         from lmres.gemini.client.source import old_ranks  # few workers need all that it imports
 
         source = old_ranks(answer.old, answer.key, answer.options, reader=self.rank)
@@ -311,57 +328,74 @@ class WorkerVault:
         with self._changed:
             self._check()
             if self._buffers.grant is not grant:
-                raise VaultAway(f"grant {grant.number} was already used, or its vault has died")
+                raise VaultAway(
+                    f"snapshot buffer grant {grant.number} was already used, or the vault that issued it died"
+                )
             self._buffers.grant = None
 
     def _wait(
         self, condition: Callable[[], object], timeout_s: float, what: str, tick: Callable[[], None] = lambda: None
     ) -> None:
-        end_s = time.monotonic() + timeout_s
+        deadline_s = time.monotonic() + timeout_s
         while True:
             with self._changed:
-                self._changed.wait_for(lambda: condition() or self._off, min(_TICK_S, end_s - time.monotonic()))
+                self._changed.wait_for(lambda: condition() or self._off, min(_TICK_S, deadline_s - time.monotonic()))
             if condition():
                 return
-            if self._off or time.monotonic() >= end_s:
-                why = f" ({self._disconnected})" if self._disconnected else ""
-                raise VaultError(self._off or f"{what} did not arrive within {timeout_s:g} s{why}")
+            if self._off:
+                raise VaultError(self._off)
+            if time.monotonic() >= deadline_s:
+                message = f"{what} did not arrive within {timeout_s:g} s"
+                if self._disconnected:
+                    message += f" ({self._disconnected})"
+                raise VaultError(message)
             tick()
 
     def _end(self, why: str) -> None:
         with self._changed:
-            self._off = self._off or why
+            if not self._off:
+                self._off = why
             self._changed.notify_all()
         self._ending.set()
 
     # -- the thread
 
     def _run(self) -> None:
-        pause_s = _FIRST_PAUSE_S
+        backoff_s = _FIRST_PAUSE_S
         while not self._off:
-            began_s = time.monotonic()
+            start_s = time.monotonic()
             try:
-                self._disconnect(self._serve_connection())
+                reason = self._serve_connection()
+                self._disconnect(reason)
             except Exception as error:  # the vault may send anything, and the program must not fail
                 self._disconnect(f"the connection to the vault failed: {error!r:.300}")
-            if time.monotonic() - began_s > _CALM_S:
-                pause_s = _FIRST_PAUSE_S
-            self._ending.wait(pause_s)
-            pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
+
+            if time.monotonic() - start_s > _CALM_S:
+                backoff_s = _FIRST_PAUSE_S
+            self._ending.wait(backoff_s)
+            backoff_s = min(2 * backoff_s, _LONGEST_PAUSE_S)
 
     def _serve_connection(self) -> str:
         """Connect and handle messages until the connection ends. Return why it ended."""
         try:
             connection = _VaultConnection(unix.connect(self._path, _CONNECT_S))
         except OSError as error:
-            return f"no vault answers at {self._path}: {error.strerror or error}"
+            return f"failed to connect to the vault at {self._path}: {error.strerror or error}"
         with self._changed:
             self._connection = connection
+
         try:
-            hashes = self._hashes_file
-            connection.send(self._hello, [hashes.fd] if hashes is not None and hashes.is_same(hashes.fd) else [])
-            while not self._off and (found := connection.reader.read()) is not None:
-                message, fds = found
+            hashes_file = self._hashes_file
+            if hashes_file is not None and hashes_file.is_same(hashes_file.fd):
+                connection.send(self._hello, [hashes_file.fd])
+            else:
+                connection.send(self._hello)
+
+            while not self._off:
+                received = connection.reader.read()
+                if received is None:
+                    break
+                message, fds = received
                 try:
                     self._handle(message, fds)
                 finally:
@@ -395,8 +429,8 @@ class WorkerVault:
                 self.round_s = max(self.round_s, message.round_s)
             case messages.Schedule(steps=steps):  # a new vault sends no intervals until it knows them
                 interval = steps.interval or self.agreed.interval
-                replays = steps.replay_interval or self.agreed.replay_interval
-                self.agreed = replace(steps, interval=interval, replay_interval=replays)
+                replay_interval = steps.replay_interval or self.agreed.replay_interval
+                self.agreed = replace(steps, interval=interval, replay_interval=replay_interval)
             case messages.ForceAccepted():
                 if forced is not None and forced == _Forced(message.step, _Phase.ASKED):
                     forced.phase = _Phase.SEALED if message.is_sealed else _Phase.ACCEPTED
@@ -411,12 +445,14 @@ class WorkerVault:
                 self._requests.restore = None
                 self._restore.answer = message
             case messages.SnapshotFound():
-                self._restore.snapshot = restored = Restored.of(message, fds)
+                restored = Restored.of(message, fds)
+                self._restore.snapshot = restored
                 self.round_s = max(self.round_s, round_limit_s(restored.bytes))
                 self._requests.restore = None
                 self._restore.answer = message
             case _:
-                raise RecordError(f"the vault sent {message!r:.100} to a worker")
+                raise RecordError(f"unexpected message from the vault: {message!r:.100}")
+
         with self._changed:
             self._changed.notify_all()
 
@@ -427,8 +463,11 @@ class WorkerVault:
             self._step_hashes = map_writable(step_hashes, STEP_HASHES_BYTES, touch=False)
             self._hashes_file = Descriptor(os.dup(step_hashes))
         elif not self._hashes_file.is_same(step_hashes):
-            self._end("the new vault could not take over the step hashes of this rank")
+            self._end(
+                "the restarted vault could not take over this rank's step hashes, which are used to verify a resume"
+            )
             return
+
         with self._changed:
             self._disconnected = ""
             self._forced = None
@@ -438,7 +477,7 @@ class WorkerVault:
 
     def _forget(self) -> None:
         """Drop the connection in a forked child, since it belongs to the parent."""
-        self._off = "a forked process has no vault"
+        self._off = "a forked process cannot use its parent's connection to the vault"
         self._changed = threading.Condition()
         if self._connection is not None:
             self._connection.close()
@@ -492,9 +531,10 @@ class _VaultConnection:
             sent = 0
         except OSError as error:
             raise VaultAway(f"the vault is gone ({error.strerror or error})") from error
+
         if sent < len(data):
             self.shut_down()
-            raise VaultAway("the vault does not read its messages: it hangs or was stopped")
+            raise VaultAway("the vault is not reading its messages; its process is hung or stopped")
 
     def shut_down(self) -> None:
         """End the connection, so that the reader stops waiting. Thread-safe."""

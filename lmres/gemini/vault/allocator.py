@@ -32,6 +32,12 @@ _LOOK_S = 1.0
 _PIECE_BYTES = 1 << 30
 
 
+@dataclass(frozen=True, slots=True)
+class _TemporaryLimit:
+    limit_bytes: int
+    reason: str
+
+
 @dataclass(eq=False)
 class Allocator:
     """Gives memory to the local ``ranks`` and to the ``receiver``, in the event loop.
@@ -55,7 +61,7 @@ class Allocator:
         self._is_looking = False
         self._running = 0
         self._starved_since_s: float | None = None
-        self._ceiling: tuple[int, str] | None = None  # a limit that the system has forced, and why
+        self._ceiling: _TemporaryLimit | None = None  # a limit that the system has forced
         self._reported: Lack = ""
         self._lent: list[Segment] = []
 
@@ -63,11 +69,13 @@ class Allocator:
         self._peers = len(assignment.peers)
         self._is_resized = assignment.is_resized
         if new:
-            self._last_copies = None if assignment.is_resized else self._last_copies
+            if assignment.is_resized:
+                self._last_copies = None
             self._knows_copies = False
             self.budget = None
             self._starved_since_s = None
-            self._reported = "" if self._reported == "state" else self._reported
+            if self._reported == "state":
+                self._reported = ""
         self.needs_changed(measure=new)
 
     def needs_changed(self, *, measure: bool = False) -> None:
@@ -80,11 +88,14 @@ class Allocator:
         """Free the buffers for older snapshots if the workers are about to run out of memory. Call it periodically."""
         if self.budget is None or self.budget.buffers <= BUFFERS_PER_RANK or self._running:
             return
+
         room = self.services.memory.room
         if room.is_tight:
-            essential = BUFFERS_PER_RANK * (self.budget.state_bytes + self.budget.copies_bytes)
-            why = f"the workers have grown, and only {size_text(max(0, room.available))} of memory are left"
-            self._lower(why, limit=essential)
+            essential_bytes = BUFFERS_PER_RANK * (self.budget.state_bytes + self.budget.copies_bytes)
+            reason = (
+                f"the workers' memory usage grew, and only {size_text(max(0, room.available))} of host memory is left"
+            )
+            self._lower(reason, limit=essential_bytes)
             self.needs_changed()
             self.services.changed()
 
@@ -106,20 +117,26 @@ class Allocator:
         if not self._knows_copies and verdict.safe is not None and verdict.safe.origin == generation:
             self._knows_copies = True
             self._is_settled = False
-        found = None if self._is_settled else self._plan()
-        if found is None:
+
+        if self._is_settled:
             return
-        self.budget = found
+        new_budget = self._plan()
+        if new_budget is None:
+            return
+        self.budget = new_budget
         if self._is_resized and not self._knows_copies:  # the old key takes the place of one buffer
-            found = replace(found, buffers=min(found.buffers, 1))
-        wishes = []
+            new_budget = replace(new_budget, buffers=min(new_budget.buffers, 1))
+
+        requests = []
         if not frozen and (self.is_plentiful or all(rank.memory.need is not None for rank in self.ranks.values())):
-            self._report(found)
-            wishes = self._fit_ranks(found, verdict)
-        wishes += self.receiver.fit(found, self.shortage, trim=self._knows_copies or found.lacks == "state")
-        self._grant(wishes, may_drop=not frozen)
-        is_tidy = self.receiver.buffers.is_tidy and all(rank.memory.is_tidy for rank in self.ranks.values())
-        self._is_settled = is_tidy and not wishes and not self._running and not frozen
+            self._report(new_budget)
+            requests = self._fit_ranks(new_budget, verdict)
+        trim = self._knows_copies or new_budget.lacks == "state"
+        requests += self.receiver.fit(new_budget, self.shortage, trim=trim)
+        self._grant(requests, may_drop=not frozen)
+
+        is_trimmed = self.receiver.buffers.is_tidy and all(rank.memory.is_tidy for rank in self.ranks.values())
+        self._is_settled = is_trimmed and not requests and not self._running and not frozen
 
     @property
     def is_plentiful(self) -> bool:
@@ -132,7 +149,7 @@ class Allocator:
             return ""
         if self._ceiling is None:
             return shortage(self.budget, self._room)
-        return self._ceiling[1]
+        return self._ceiling.reason
 
     def status(self) -> dict[str, object] | None:
         """Return the budget, or None while it rests on a guess."""
@@ -143,126 +160,151 @@ class Allocator:
 
     def _plan(self) -> MemoryBudget | None:
         """Return the budget, or None if no size is known yet. A rank of unknown size counts like the largest one."""
-        sizes = {number: rank.likely_need for number, rank in self.ranks.items()}
-        known = [need for need in sizes.values() if need is not None]
-        silent = [number for number, need in sizes.items() if need is None]
-        if silent and not known:
-            return None
-        guessed = [replace(max(known, key=lambda need: need.shared + need.own), content=number) for number in silent]
-        copies = self.receiver.buffers.needs(after=max(self.ranks, default=-1))
+        estimates = {number: rank.likely_need for number, rank in self.ranks.items()}
+        rank_needs = [need for need in estimates.values() if need is not None]
+        unknown_ranks = [number for number, need in estimates.items() if need is None]
+        if unknown_ranks:
+            if not rank_needs:
+                return None
+            largest = max(rank_needs, key=lambda need: need.shared + need.own)
+            rank_needs += [replace(largest, content=number) for number in unknown_ranks]
+
+        peer_copy_bytes = self.receiver.buffers.needs(after=max(self.ranks, default=-1))
         if self._knows_copies:
-            self._last_copies = sum(copies)
+            self._last_copies = sum(peer_copy_bytes)
+
         options = self.services.options
         needs = MemoryNeeds(
-            ranks=(*known, *guessed),
-            copies=copies,
+            ranks=tuple(rank_needs),
+            copies=peer_copy_bytes,
             peers=self._peers,
             expected_copies=self._last_copies,
             replay=options.keeps_calm or (options.anchors and all(rank.memory.replays for rank in self.ranks.values())),
         )
-        return budget(needs, self._room.limit if self._ceiling is None else min(self._room.limit, self._ceiling[0]))
+
+        limit_bytes = self._room.limit
+        if self._ceiling is not None:
+            limit_bytes = min(limit_bytes, self._ceiling.limit_bytes)
+        return budget(needs, limit_bytes)
 
     def _fit_ranks(self, found: MemoryBudget, verdict: GroupVerdict) -> list[Wish]:
         ranks = [rank for rank in self.ranks.values() if rank.memory.need is not None]
         # The keeper of a shared part is the rank that has the memory already, else the lowest.
-        by_claim = sorted(ranks, key=lambda rank: (rank.memory.shared_buffers, -rank.rank))
-        keeper = {rank.memory.content: rank for rank in by_claim}
-        counts = Counter(rank.memory.content for rank in ranks)
-        wishes = []
+        by_preference = sorted(ranks, key=lambda rank: (rank.memory.shared_buffers, -rank.rank))
+        keepers = {rank.memory.content: rank for rank in by_preference}
+        replica_counts = Counter(rank.memory.content for rank in ranks)
+
+        requests = []
         for rank in ranks:
-            shares = found.stores_once and counts[rank.memory.content] > 1
-            stores = not shares or keeper[rank.memory.content] is rank
-            wishes += rank.memory.fit(found.buffers, verdict, stores_shared=stores, wants_checksum=shares)
-        return wishes
+            is_deduplicated = found.stores_once and replica_counts[rank.memory.content] > 1
+            stores_shared = not is_deduplicated or keepers[rank.memory.content] is rank
+            requests += rank.memory.fit(
+                found.buffers, verdict, stores_shared=stores_shared, wants_checksum=is_deduplicated
+            )
+        return requests
 
     def _grant(self, wishes: list[Wish], *, may_drop: bool) -> None:
         """Allocate what the limit allows now. Nothing that can wait takes the memory of something that cannot."""
-        starved = ""
-        for wish in sorted(wishes, key=lambda wish: not wish.is_urgent):
-            if starved and not wish.is_urgent:
+        urgent_failure = ""
+        urgent_first = sorted(wishes, key=lambda request: not request.is_urgent)
+        for request in urgent_first:
+            if urgent_failure and not request.is_urgent:
                 break
             try:
-                segment = self.services.memory.take(wish.size, wish.what)
+                segment = self.services.memory.take(request.size, request.what)
             except MemoryRefused as error:
-                starved = starved or (str(error) if wish.is_urgent else "")
+                if request.is_urgent and not urgent_failure:
+                    urgent_failure = str(error)
                 self._look_later(_LOOK_S)
             else:
-                self._allocate(segment, wish)
-        now_s = self.services.loop.attended_s
-        if not starved or not may_drop:
+                self._allocate(segment, request)
+
+        if urgent_failure and may_drop:
+            self._handle_starvation(urgent_failure)
+        else:
             self._starved_since_s = None
-            return
+
+    def _handle_starvation(self, reason: str) -> None:
+        now_s = self.services.loop.attended_s
         if self._starved_since_s is None:
             self._starved_since_s = now_s
-        is_long = now_s - self._starved_since_s >= REFUSED_S
-        held = self.services.memory.held
-        self.reclaim(is_long)
-        if self.services.memory.held < held:
+        is_overdue = now_s - self._starved_since_s >= REFUSED_S
+
+        bytes_before = self.services.memory.held
+        self.reclaim(is_overdue)
+        if self.services.memory.held < bytes_before:
             self.services.loop.call(self.services.changed)
-        elif is_long:
-            self._lower(starved)
+        elif is_overdue:
+            self._lower(reason)
 
     def _allocate(self, segment: Segment, wish: Wish) -> None:
-        starts = range(0, segment.capacity, _PIECE_BYTES)
+        offsets = range(0, segment.capacity, _PIECE_BYTES)
         results: list[Exception | None] = []
 
-        def touched(_: None, error: Exception | None) -> None:
+        def on_chunk_allocated(_: None, error: Exception | None) -> None:
             results.append(error)
-            if len(results) < len(starts):
+            if len(results) < len(offsets):
                 return
+
             self._running -= 1
             failure = next(filter(None, results), None)
-            if failure is not None:
+            if failure is None:
+                wish.on_done(segment)
+            else:
                 self.services.memory.give_back(segment)
-                self._lower(f"{wish.what}: {failure}")
-            wish.on_done(segment if failure is None else None)
+                self._lower(f"failed to allocate {wish.what}: {failure}")
+                wish.on_done(None)
             self.services.changed()
 
         self._running += 1
         wish.on_begin()
-        for start in starts:
-            self.services.touching.run(partial(segment.touch, start, start + _PIECE_BYTES), touched)
+        for offset in offsets:
+            self.services.touching.run(partial(segment.touch, offset, offset + _PIECE_BYTES), on_chunk_allocated)
 
     def _lower(self, why: str, *, limit: int | None = None) -> None:
         """Give less than the present budget for a while, or at most ``limit`` bytes."""
         if self.budget is None:
             return
-        ceiling = (self.budget.total_bytes - 1 if limit is None else limit, why)
-        self._ceiling = ceiling
+        if limit is None:
+            limit = self.budget.total_bytes - 1
+        temporary_limit = _TemporaryLimit(limit, why)
+        self._ceiling = temporary_limit
         self._starved_since_s = None
 
-        def lift() -> None:
-            if self._ceiling is ceiling:
+        def remove_limit() -> None:
+            if self._ceiling is temporary_limit:
                 self._ceiling = None
                 self._look_later(0)
 
-        self.services.loop.after(REFUSED_S, lift)
+        self.services.loop.after(REFUSED_S, remove_limit)
 
     def _look_later(self, delay_s: float) -> None:
-        def look() -> None:
+        def recheck() -> None:
             self._is_looking = False
             self.needs_changed(measure=True)
             self.services.changed()
 
         if not self._is_looking:
             self._is_looking = True
-            self.services.loop.after(delay_s, look)
+            self.services.loop.after(delay_s, recheck)
 
     def _report(self, found: MemoryBudget) -> None:
         """Tell the agent once what does not fit. The owners of copies report it for these."""
-        before, self._reported = self._reported, found.lacks
+        previous_shortage = self._reported
+        self._reported = found.lacks
         if found.lacks == "state":
             self._look_later(REFUSED_S)
-        if found.lacks == before:
+        if found.lacks == previous_shortage:
             return
+
         if found.lacks == "state":
             self.services.emit(
                 vault_events.NoMemoryForState(reason=f"{self.shortage}. Trying again every {REFUSED_S:g} s")
             )
             return
-        if before == "state":
+        if previous_shortage == "state":
             self.services.emit(
                 vault_events.ProtectionResumed(reason="there is enough memory for the training state again")
             )
-        if found.lacks and self.services.options.anchors and before in ("", "state"):
+        if found.lacks and self.services.options.anchors and previous_shortage in ("", "state"):
             self.services.emit(vault_events.NoMemoryForAnchors(reason=self.shortage))

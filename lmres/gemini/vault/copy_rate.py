@@ -18,20 +18,24 @@ class CopyRate:
 
     def lift(self, is_lifted: bool) -> None:
         """Suspend the limit, or apply it again."""
-        (self._lifted.set if is_lifted else self._lifted.clear)()
+        if is_lifted:
+            self._lifted.set()
+        else:
+            self._lifted.clear()
 
     def take(self, wanted: int) -> int:
         """Wait for a turn, and return how many of the wanted bytes may be sent in it."""
         rate = self._bytes_per_s
         if rate is None or self._lifted.is_set():
             return wanted
-        count = min(wanted, max(1, int(rate * TURN_S)))
+
+        allowed_bytes = min(wanted, max(1, int(rate * TURN_S)))
         now_s = time.monotonic()
         with self._lock:
-            turn_s = max(self._next_s, now_s - TURN_S)  # a thread that woke up late may catch up
-            self._next_s = turn_s + count / rate
-        self._lifted.wait(turn_s - now_s)
-        return count
+            send_at_s = max(self._next_s, now_s - TURN_S)  # a thread that woke up late may catch up
+            self._next_s = send_at_s + allowed_bytes / rate
+        self._lifted.wait(send_at_s - now_s)
+        return allowed_bytes
 
     def least_s(self, size: int) -> float:
         """Return how long so many bytes take at the limit."""

@@ -30,7 +30,7 @@ from lmres.gemini.vault.listing import Listing
 from lmres.gemini.vault.persisting import Persister
 from lmres.gemini.vault.progress import SnapshotProgress
 from lmres.gemini.vault.ranks import LocalRank
-from lmres.gemini.vault.replication.announcer import CopyAnnouncer
+from lmres.gemini.vault.replication.announcer import CopyAnnouncer, ReplicationState
 from lmres.gemini.vault.replication.coordinator_link import CoordinatorLink, ReaderHolds, sum_up_keys
 from lmres.gemini.vault.replication.receiver import CopyReceiver
 from lmres.gemini.vault.restoring import Restoration
@@ -67,6 +67,7 @@ class VaultCore:
         self._host = HostRanks(partial(LocalRank, services=services, on_sealed=self._on_sealed))
         self.ranks = self._host.local
         """The local ranks of this generation, by number."""
+
         self.progress = SnapshotProgress(services)
         self.receiver = CopyReceiver(services, local_parts=self._local_parts, on_need=self._copies_need_memory)
         self.allocator = Allocator(services, self.ranks, self.receiver, self._reclaim)
@@ -90,21 +91,26 @@ class VaultCore:
             self.state = VaultState.FROZEN
             self._services.copy_rate.lift(True)
 
-    def round_s(self) -> float:
+    def _state_bytes(self) -> int:
         budget = self.allocator.budget
-        return round_limit_s(budget.state_bytes if budget else 0, self.progress.lag.safe_after_s)
+        return 0 if budget is None else budget.state_bytes
+
+    def round_s(self) -> float:
+        return round_limit_s(self._state_bytes(), self.progress.lag.safe_after_s)
 
     def least_copy_s(self) -> float:
         """Return how long the limit on the rate lets a snapshot take to its holders, if they lack all of it."""
-        budget = self.allocator.budget
-        holders = len(self.assignment.peers) if self.assignment else 0
-        return self._services.copy_rate.least_s(holders * budget.state_bytes if budget else 0)
+        peer_count = len(self.assignment.peers) if self.assignment else 0
+        return self._services.copy_rate.least_s(peer_count * self._state_bytes())
 
     def _is_training_waiting(self) -> bool:
         """Return whether the workers have stopped, or wait until a forced step is safe."""
+        if self.state is not VaultState.ACTIVE:
+            return True
         verdict = self.coordinator.verdict
-        forced = max([verdict.accepted_step, *(rank.forced_step for rank in self.ranks.values())])
-        return self.state is not VaultState.ACTIVE or forced > (-1 if verdict.safe is None else verdict.safe.step)
+        forced_step = max([verdict.accepted_step, *(rank.forced_step for rank in self.ranks.values())])
+        safe_step = -1 if verdict.safe is None else verdict.safe.step
+        return forced_step > safe_step
 
     def freeze(self, answer: Callable[[messages.Frozen], None], *, lists_all: bool = True) -> None:
         """Stop captures until the next ``assign``. ``answer`` gets all snapshots, as soon as they are sealed.
@@ -118,8 +124,8 @@ class VaultCore:
 
         def list_files() -> None:
             self._listing.refresh()
-            limit_s = _FAILING_S if self.persister.problem else _LISTING_S
-            loop.when(lambda: not self._listing.is_reading, lambda: answer(self.snapshots()), limit_s)
+            timeout_s = _FAILING_S if self.persister.problem else _LISTING_S
+            loop.when(lambda: not self._listing.is_reading, lambda: answer(self.snapshots()), timeout_s)
 
         def is_sealed() -> bool:
             return not any(rank.busy for rank in self.ranks.values())
@@ -128,17 +134,21 @@ class VaultCore:
         loop.after(0.001, lambda: loop.when(is_sealed, list_files, _SEALING_S))
 
     def snapshots(self) -> messages.Frozen:
-        found = self._listing.found
+        scan = self._listing.found
         is_partial = self._listing.ranks is not None
-        copies = to_report(self.in_memory(), found.copies, is_partial=is_partial)
+        copies = to_report(self.in_memory(), scan.copies, is_partial=is_partial)
         is_any_complete = any(copy.for_all for copy in copies)
+        unreadable = scan.unreadable
+        if not unreadable and not is_any_complete and not is_partial:
+            unreadable = scan.damaged
+
         return messages.Frozen(
             copies=copies,
             ever=self.progress.ever,
-            problem="; ".join(found.problems),
-            unlisted=found.unlisted,
-            unreadable=found.unreadable or ("" if is_any_complete or is_partial else found.damaged),
-            skipped=found.skipped,
+            problem="; ".join(scan.problems),
+            unlisted=scan.unlisted,
+            unreadable=unreadable,
+            skipped=scan.skipped,
         )
 
     def in_memory(self) -> list[Copy]:
@@ -150,10 +160,10 @@ class VaultCore:
 
         A vault that was started late lacks the safe key. It takes copies of that key only if memory is plentiful.
         """
-        found = [copy.shared for rank in self.ranks.values() for copy in rank.copies() if copy.key == key]
+        shared_parts = [copy.shared for rank in self.ranks.values() for copy in rank.copies() if copy.key == key]
         is_missed = key == self.coordinator.safe and not any(map(self.is_restoring, self.ranks.values()))
-        if len(found) == len(self.ranks) or (is_missed and self.allocator.is_plentiful):
-            return set(found)
+        if len(shared_parts) == len(self.ranks) or (is_missed and self.allocator.is_plentiful):
+            return set(shared_parts)
         return None
 
     def prepare(self, prepare: Prepare) -> None:
@@ -162,12 +172,16 @@ class VaultCore:
         Raises ValueError if a later generation has begun, as does ``assign``.
         """
         self._stop_captures()
-        self._begin(prepare.generation, prepare.world_size or self._host.world_size, is_resized=prepare.old is not None)
+        world_size = prepare.world_size or self._host.world_size
+        self._begin(prepare.generation, world_size, is_resized=prepare.old is not None)
+
         self._bases[prepare.generation] = prepare.key
-        known = (copy.root for copy in (*prepare.manifests, *self.in_memory()) if copy.key == prepare.key)
-        history = next(known, prepare.origin)
-        self._histories[prepare.generation] = history
-        self.persister.abandoner.abandon(prepare.abandoned if 0 in prepare.ranks else (), history)
+        known_lineages = (copy.root for copy in (*prepare.manifests, *self.in_memory()) if copy.key == prepare.key)
+        lineage = next(known_lineages, prepare.origin)
+        self._histories[prepare.generation] = lineage
+        abandoned = prepare.abandoned if 0 in prepare.ranks else ()
+        self.persister.abandoner.abandon(abandoned, lineage)
+
         if self._restoration is not None:
             self._restoration.cancel()
         if not self.ranks.keys() >= set(prepare.ranks):  # ranks come that have no memory here
@@ -176,16 +190,17 @@ class VaultCore:
                 self.ranks[number].memory.free_empty()
             self.receiver.drop_except(self._past_of(prepare.key))
             self.allocator.lend_buffers()
-        old = prepare.old
-        if old is None:
-            donor = self._rank
+
+        old_group = prepare.old
+        if old_group is None:
+            target_rank = self._rank
         else:
-            donor = partial(self._host.donor, old_size=old.world_size, restored=prepare.key)
+            target_rank = partial(self._host.donor, old_size=old_group.world_size, restored=prepare.key)
         self._restoration = Restoration(
             self._services,
             prepare,
-            {self._rank(number): donor(number) for number in prepare.ranks},
-            backups=[donor(number) for number in prepare.backups],
+            {self._rank(number): target_rank(number) for number in prepare.ranks},
+            backups=[target_rank(number) for number in prepare.backups],
             listed=self._listing.found.copies,
             is_held=lambda: self.saver.is_setting_aside,
             make_room=lambda: self._keep_only(prepare.key),
@@ -210,25 +225,29 @@ class VaultCore:
 
         The safe key goes only if nothing else is left to free, and its backups first.
         """
-        held = self._services.memory.held
+        bytes_before = self._services.memory.held
         safe = self.coordinator.safe
         if is_overdue:
             self.persister.give_way()
         self.receiver.drop_former(() if self._host.is_resized else self.ranks.keys())
         self._host.trim_retired(lambda key: key == safe)
         self.receiver.free_spare()
-        if self._services.memory.held >= held and self._restoration is not None:
+
+        if self._services.memory.held >= bytes_before and self._restoration is not None:
             self._host.close_retired(self._restoration.backups)
+
         origins = {key.origin for rank in self.ranks.values() for key in rank.sealed_keys}
         is_restored = self.receiver.has_new_key or self.generation in origins
-        if self._services.memory.held >= held and (is_overdue or is_restored):
+        if self._services.memory.held >= bytes_before and (is_overdue or is_restored):
             self.receiver.drop_former(None)
             self._host.close_retired()
             self.receiver.free_spare()
 
     def _restored(self, rank: LocalRank, fetched: Fetched | None, why: str) -> None:
         if fetched is None and self._restoration is not None and rank in self._restoration.backups:
-            self._services.log(f"no second copy of the old rank {rank.rank} is made: {why}")
+            self._services.log(
+                f"failed to load a backup copy of rank {rank.rank} from before the resize; continuing without it: {why}"
+            )
             rank.memory.free_empty()
         elif fetched is None:
             self._services.emit(vault_events.OperationFailed(rank=rank.rank, reason=why))
@@ -239,56 +258,70 @@ class VaultCore:
                 rank=rank.rank, step=copy.step, origin=copy.origin, source=fetched.source, moved=fetched.moved
             )
             self._services.emit(restored)
+
             rank.drop_except(self._past_of(copy.key))
             if self._host.is_resized:
                 rank.memory.free_empty()
             else:
                 self.announcer.announce(copy)
             self.receiver.advance_all()
+
         self.answer_workers()
         self.changed()
 
     def assign(self, assignment: Assignment) -> None:
         """Begin or update the vault's task in a generation."""
         generation = assignment.generation
-        new = self.assignment is None or self.assignment.generation != generation
+        is_new_generation = self.assignment is None or self.assignment.generation != generation
         self._begin(generation, assignment.world_size, is_resized=assignment.is_resized)
         self.assignment = assignment
         safe = None if assignment.safe is None else Key(*assignment.safe)
-        history = self._histories.get(generation, generation if safe is None else safe.origin)
-        if new:
-            self.progress.lag = LagMeter()
-            keep = (lambda _: False) if safe is None else self._past_of(safe)
-            if safe is not None:
-                self._bases.setdefault(generation, safe)
-            self._host.retire(self.ranks.keys() - set(assignment.ranks))
-            self._host.trim_retired(keep)
-            for rank in map(self._rank, assignment.ranks):
-                rank.begin(generation, safe, assignment.topology, history)
-                rank.drop_except(keep)
-            self.receiver.drop_except(keep)
-            if assignment.late:  # the vault before this one wrote files in this generation: they count
-                self._listing.refresh()
+        default_lineage = generation if safe is None else safe.origin
+        lineage = self._histories.get(generation, default_lineage)
+        if is_new_generation:
+            self._reset_for_generation(assignment, safe, lineage)
+
         self.announcer.assign(assignment)
         self.receiver.assign(assignment)
-        self.allocator.assign(assignment, new=new)
-        self.persister.assign(assignment, history)
-        self.coordinator.assign(assignment, safe, new=new)
+        self.allocator.assign(assignment, new=is_new_generation)
+        self.persister.assign(assignment, lineage)
+        self.coordinator.assign(assignment, safe, new=is_new_generation)
+
         self.state = VaultState.ACTIVE
         self.answer_workers()
         self.changed()
 
+    def _reset_for_generation(self, assignment: Assignment, safe: Key | None, lineage: int) -> None:
+        def keep(key: Key) -> bool:
+            return safe is not None and in_past(key, of=safe, bases=self._bases)
+
+        self.progress.lag = LagMeter()
+        if safe is not None:
+            self._bases.setdefault(assignment.generation, safe)
+
+        self._host.retire(self.ranks.keys() - set(assignment.ranks))
+        self._host.trim_retired(keep)
+        for number in assignment.ranks:
+            rank = self._rank(number)
+            rank.begin(assignment.generation, safe, assignment.topology, lineage)
+            rank.drop_except(keep)
+        self.receiver.drop_except(keep)
+
+        if assignment.late:  # the vault before this one wrote files in this generation: they count
+            self._listing.refresh()
+
     def _begin(self, generation: int, world_size: int, *, is_resized: bool) -> None:
         """Enter a generation and disconnect the workers of older ones. Ranks of another group's size are retired."""
         if generation < self.generation:
-            raise ValueError(f"generation {generation} is over, generation {self.generation} has begun")
+            raise ValueError(f"generation {generation} is over; the vault is already in generation {self.generation}")
+
         self.saver.end_rescue()
         if generation != self.generation:
             self.generation = generation
             self.state = VaultState.UNASSIGNED
             for rank in self.ranks.values():
                 if rank.worker is not None:
-                    rank.worker.close(f"generation {generation} begins")
+                    rank.worker.close(f"this worker was superseded by generation {generation}")
             if is_resized or world_size != self._host.world_size:
                 self._host.retire(self.ranks)
         self._host.world_size = world_size
@@ -297,21 +330,21 @@ class VaultCore:
     def answer_workers(self) -> None:
         """Send the restored snapshots to the workers that wait for them, as far as they are known."""
         assignment = self.assignment
-        restoration = self._restoration
+        restore_job = self._restoration
         if assignment is None or assignment.generation != self.generation:
             return
+
         for rank in self.ranks.values():
             worker = rank.worker
             if worker is None or not worker.awaits:
                 continue
-            if restoration is not None and restoration.prepare.generation == self.generation:
-                restoration.begin(rank)
-                answer = restoration.answer(rank)
+            if restore_job is not None and restore_job.prepare.generation == self.generation:
+                restore_job.begin(rank)
+                answer = restore_job.answer(rank)
+            elif assignment.safe is None:
+                answer = (messages.SnapshotNotFound(), ())
             else:  # with a safe key, the request to prepare it is on its way
-                if assignment.safe is None:
-                    answer = (messages.SnapshotNotFound(), ())
-                else:
-                    answer = None
+                answer = None
             if answer is not None:
                 worker.awaits = False
                 worker.send(*answer)
@@ -327,26 +360,33 @@ class VaultCore:
         if self.state is not VaultState.ACTIVE:
             self._balance()
             return
+
         self.coordinator.report(self._report())
         verdict = self.coordinator.verdict
         if self._host.separate(verdict):
             self.allocator.needs_changed()
+
         # Before the grants, so that a snapshot which is to be written to files is not overwritten.
         self.persister.follow(self._with_restored(verdict), list(self.ranks.values()))
         self.receiver.advance(verdict)
         self._balance()
-        for rank in self.ranks.values() if not self.saver.is_setting_aside else ():
+
+        if self.saver.is_setting_aside:
+            return
+        for rank in self.ranks.values():
             if not self.is_restoring(rank):
                 rank.memory.offer(verdict.reusable, self.round_s(), self.progress.lag.safe_after_s or 0.0)
 
     def _with_restored(self, verdict: GroupVerdict) -> GroupVerdict:
         """Add the order to write the step that the run has gone back to, if files have only abandoned ones."""
-        order = self._restoration.prepare if self._restoration is not None else None
-        if order is None or order.old is not None or order.key != verdict.safe or self.persister.files.durable:
+        if self._restoration is None:
             return verdict
-        goes_back = any((doubt.step, doubt.origin) == order.key for doubt in order.abandoned)
-        if goes_back:
-            return replace(verdict, persist=(order.key,))
+        request = self._restoration.prepare
+        if request.old is not None or request.key != verdict.safe or self.persister.files.durable:
+            return verdict
+        is_rollback = any((step_range.step, step_range.origin) == request.key for step_range in request.abandoned)
+        if is_rollback:
+            return replace(verdict, persist=(request.key,))
         return verdict
 
     def _balance(self) -> None:
@@ -369,21 +409,29 @@ class VaultCore:
             digested = frozenset.intersection(*(rank.digested for rank in ranks))
         else:
             digested = frozenset[Key]()
-        prints: dict[Key, dict[int, StateDigest]] = {}
-        for rank in ranks if comparing else ():
-            for key, digest in rank.prints(self.coordinator.safe, digested).items():
-                prints.setdefault(key, {})[rank.rank] = digest
+
+        compared_ranks: tuple[int, ...] = ()
+        digests: dict[Key, dict[int, StateDigest]] = {}
+        replays = []
+        if comparing:
+            compared_ranks = tuple(sorted(self.ranks))
+            for rank in ranks:
+                for key, digest in rank.prints(self.coordinator.safe, digested).items():
+                    digests.setdefault(key, {})[rank.rank] = digest
+                for result in rank.replayed:
+                    replays.append((rank.rank, result))
+
         return VaultReport(
             node_id=self._services.options.node_id,
             complete=complete,
             seen=seen,
             settled_step=settled_step,
             durable=frozenset(self.persister.files.durable - self.persister.files.aside),
-            ranks=tuple(sorted(self.ranks)) if comparing else (),
-            prints=prints,
+            ranks=compared_ranks,
+            prints=digests,
             digested=digested,
             unstored=digested & {key for rank in ranks for key in rank.unmatched()},
-            replays=tuple((r.rank, replayed) for r in ranks for replayed in r.replayed) if comparing else (),
+            replays=tuple(replays),
             interval=max((rank.pace.choice.steps for rank in ranks), default=0),
             replay_interval=max((rank.pace.choice.replay_steps for rank in ranks), default=0),
             room=comparing and all(rank.memory.has_room for rank in ranks),
@@ -402,12 +450,18 @@ class VaultCore:
         safe = self.coordinator.safe
         for buffer in rank.buffers:
             key = buffer.key
-            if key and key.origin == self.generation and not buffer.is_dropped and (safe is None or key >= safe):
-                verdict = self.announcer.verdict(rank.rank, key)
-                is_complete = bool(verdict) and buffer.state is BufferState.SEALED
-                # An aborted key gets no more copies. If it stayed unsettled, no later key would be aborted.
-                if is_complete or not (verdict is None or self.coordinator.verdict.is_aborted(key)):
-                    keys[key] = is_complete
+            if key is None or key.origin != self.generation or buffer.is_dropped:
+                continue
+            if safe is not None and key < safe:
+                continue
+
+            replication = self.announcer.verdict(rank.rank, key)
+            if replication is ReplicationState.FAILED:
+                continue
+            is_complete = replication is ReplicationState.COMPLETE and buffer.state is BufferState.SEALED
+            # An aborted key gets no more copies. If it stayed unsettled, no later key would be aborted.
+            if is_complete or not self.coordinator.verdict.is_aborted(key):
+                keys[key] = is_complete
         return rank.last_step, keys
 
     def _on_verdict(self, verdict: GroupVerdict, before: GroupVerdict) -> None:
@@ -417,20 +471,24 @@ class VaultCore:
             self.receiver.verified(verdict.verified)
             for rank in ranks:
                 rank.verified(verdict.verified)
+
         self.progress.follow(verdict, ranks)
         if safe is not None and safe.origin == self.generation:
             self.progress.lag.became_safe(safe.step, time.monotonic())
             self._host.close_retired()
+
         has_accepted = verdict.accepted_step > before.accepted_step
         if has_accepted and (safe is None or safe.step < verdict.accepted_step):
             for rank in ranks:
                 rank.reopen(verdict.accepted_step)
             self.announcer.announce_anew(Key(verdict.accepted_step, self.generation))
+
         if verdict.steps != before.steps:
             for rank in ranks:
                 rank.skip_before(verdict.steps.not_before)
                 if rank.worker is not None:
                     rank.worker.send(messages.Schedule(verdict.steps))
+
         if verdict.delete:
             self.persister.delete(verdict.delete, verdict.in_files, verdict.kept_files)
         self.changed()

@@ -20,7 +20,6 @@ from collections.abc import Collection, Iterator, Sequence
 from contextlib import nullcontext
 from dataclasses import asdict, dataclass, replace
 from functools import partial
-from itertools import islice
 
 from lmres.errors import DigestMismatch, DurableError, PartMissing, StateError, TransferError, VaultError
 from lmres.gemini import vault_events
@@ -41,6 +40,7 @@ PATIENCE_S = 30.0
 ASK_EVERY_S = 1.0
 MAX_OWN_BYTES = 256 << 20
 """For ``Fetch.own_part``, whose memory does not count against the limit."""
+_SOURCES_NEAREST_FIRST = ("local", "peer", "replica", "durable")
 _new_lock = _thread.RLock  # a type of C, so no other thread runs while one is created
 
 
@@ -76,20 +76,24 @@ class DurableFiles:
     def __call__(self) -> Iterator[Copy]:
         """Raises DurableError if the directory cannot be read at present."""
         if None not in self._found:
-            own = self._read(self._prepare.ranks)
-            yield from own.copies
-            yield from self._read(own.writers).copies
-            for first in range(0, own.copies[0].world_size if own.copies else 0, FIRST_RANKS):
-                yield from self._read(range(first, first + FIRST_RANKS)).copies
+            local_scan = self._read(self._prepare.ranks)
+            yield from local_scan.copies
+            yield from self._read(local_scan.writers).copies
+            world_size = local_scan.copies[0].world_size if local_scan.copies else 0
+            for first_rank in range(0, world_size, FIRST_RANKS):
+                yield from self._read(range(first_rank, first_rank + FIRST_RANKS)).copies
         yield from self._read(None).copies
 
     def _read(self, ranks: Collection[int] | None) -> layout.Scanned:
         with self._lock:
             if ranks not in self._found and self._directory is not None:
-                found = layout.scan(self._directory, self._run_id, ranks, None if ranks is None else self._prepare.key)
-                if found.unlisted or (found.unreadable and not found.copies):
-                    raise DurableError(found.unlisted or found.unreadable)
-                self._found[ranks] = found
+                key = None if ranks is None else self._prepare.key
+                scan = layout.scan(self._directory, self._run_id, ranks, key)
+                if scan.unlisted:
+                    raise DurableError(scan.unlisted)
+                if scan.unreadable and not scan.copies:
+                    raise DurableError(scan.unreadable)
+                self._found[ranks] = scan
             return self._found.get(ranks, layout.Scanned())
 
 
@@ -106,13 +110,17 @@ class PartSources:
         """``here``: the sealed snapshots of the ranks to load. ``listed``: those in files, as they were last listed."""
         options = services.options
         self.key = prepare.key
-        self.manifests = [c for c in (*prepare.manifests, *here) if c.key == self.key and c.rank in prepare.ranks]
+        candidates = (*prepare.manifests, *here)
+        self.manifests = [copy for copy in candidates if copy.key == self.key and copy.rank in prepare.ranks]
+
         digests = [part.digest for copy in self.manifests for _, part in copy.parts()]
-        others = [peer for peer in prepare.sources if peer.node_id != options.node_id]
-        self.vaults = PartLocator(others, digests, run_id=options.run_id, secret=services.secret)
+        peers = [peer for peer in prepare.sources if peer.node_id != options.node_id]
+        self.vaults = PartLocator(peers, digests, run_id=options.run_id, secret=services.secret)
+
         is_listed = bool(complete_in_files([copy for copy in listed if copy.key == self.key]))
-        known = listed if is_listed else None  # a slow directory is not read twice
-        self.files = DurableFiles(options.durable_directory, options.run_id, prepare, known)
+        cached_listing = listed if is_listed else None  # a slow directory is not read twice
+        self.files = DurableFiles(options.durable_directory, options.run_id, prepare, cached_listing)
+
         self.locks: defaultdict[str, threading.RLock] = defaultdict(_new_lock)  # atomic, also for several threads
         self.loaded: dict[StatePart, Segment] = {}
         self.progress = threading.Event()
@@ -129,7 +137,9 @@ class Fetch:
         self._sources = sources
         self._on_progress = sources.progress.set
         self._manifests = [copy for copy in sources.manifests if copy.rank == rank.rank]
-        self.buffer = buffer or rank.begin_restore(sources.key, self._manifests)
+        if buffer is None:
+            buffer = rank.begin_restore(sources.key, self._manifests)
+        self.buffer = buffer
         self._puller: Puller | None = None
         self._cancelled = False
         self._source_failed = False  # a vault or a bucket could not send a part that it has
@@ -138,13 +148,14 @@ class Fetch:
 
     def run(self) -> Fetched:
         """Load the snapshot. Raises StateError if no source has it complete, VaultError if it may work later."""
-        began_s = time.monotonic()
+        start_s = time.monotonic()
         while True:
             self._tried = []
             self._moved = 0
             for manifest in self._variants():
                 try:
-                    labels = self._shared(manifest.shared), self._part("own", manifest.own)
+                    shared_source = self._shared(manifest.shared)
+                    own_source = self._part("own", manifest.own)
                 except PartMissing as error:
                     self._tried.append(str(error))
                     continue
@@ -152,20 +163,33 @@ class Fetch:
                     copy=replace(manifest, has=PART_NAMES, place="memory", for_all=False),
                     shared=self.buffer.segments.get("shared") or self._sources.loaded[manifest.shared],
                     own=self.buffer.segments["own"],
-                    source=next((label for label in ("durable", "replica", "peer") if label in labels), "local"),
+                    source=max(shared_source, own_source, key=_SOURCES_NEAREST_FIRST.index),
                     moved=self._moved,
-                    fetch_ms=(time.monotonic() - began_s) * 1000,
+                    fetch_ms=(time.monotonic() - start_s) * 1000,
                 )
-            if not self._wait_for_silent_vaults(began_s + PATIENCE_S):
-                tried = "; ".join([*self._tried, *self._sources.vaults.problems]) or "no vault and no file describes it"
-                why = f"no whole copy is left for rank {self._rank.rank}: {tried}"
-                raise VaultError(why) if self._source_failed or self._sources.vaults.problems else StateError(why)
+
+            if not self._wait_for_silent_vaults(start_s + PATIENCE_S):
+                raise self._no_source_error()
+
+    def _no_source_error(self) -> VaultError:
+        details = "; ".join([*self._tried, *self._sources.vaults.problems])
+        if not details:
+            details = "no vault or checkpoint file lists it"
+        message = f"no intact copy of the snapshot is available for rank {self._rank.rank}: {details}"
+        if self._source_failed or self._sources.vaults.problems:
+            return VaultError(message)
+        return StateError(message)
 
     def own_part(self) -> tuple[Copy, Segment] | None:
         """Load only the own part, into new memory. Return None if it is large, or if holders describe it variously."""
         variants = self._variants()
-        if len(variants) != 1 or (part := variants[0].own).length > MAX_OWN_BYTES:
+        if len(variants) != 1:
             return None
+        manifest = variants[0]
+        part = manifest.own
+        if part.length > MAX_OWN_BYTES:
+            return None
+
         segment = Segment(part.length)
         try:
             with segment.view(0, part.length) as view:
@@ -173,17 +197,17 @@ class Fetch:
         except BaseException:
             segment.close()
             raise
-        return variants[0], segment
+        return manifest, segment
 
     def _wait_for_silent_vaults(self, end_s: float) -> bool:
         """Ask silent vaults again, since they may have a missing part. Return whether one has answered."""
-        silent = self._sources.vaults.silent
-        while silent and not self._cancelled and time.monotonic() < end_s:
-            began_s = time.monotonic()
+        unresponsive = self._sources.vaults.silent
+        while unresponsive and not self._cancelled and time.monotonic() < end_s:
+            start_s = time.monotonic()
             self._sources.vaults.ask(self._sources.vaults.rounds)
-            if self._sources.vaults.silent != silent:
+            if self._sources.vaults.silent != unresponsive:
                 return True
-            time.sleep(max(0.0, began_s + ASK_EVERY_S - time.monotonic()))
+            time.sleep(max(0.0, start_s + ASK_EVERY_S - time.monotonic()))
         return False
 
     def cancel(self) -> None:
@@ -194,26 +218,31 @@ class Fetch:
 
     def _variants(self) -> list[Copy]:
         """Return the descriptions of the snapshot by different holders. Normally they are all the same."""
-        in_files = (
-            copy for copy in self._sources.files() if copy.key == self._sources.key and copy.rank == self._rank.rank
-        )
-        known = self._manifests or list(islice(in_files, 1))
-        ordered = sorted(known, key=lambda copy: (copy.place != "memory", -len(copy.has)))
+        manifests = self._manifests
+        if not manifests:
+            for copy in self._sources.files():
+                if copy.key == self._sources.key and copy.rank == self._rank.rank:
+                    manifests = [copy]
+                    break
+
+        ordered = sorted(manifests, key=lambda copy: (copy.place != "memory", -len(copy.has)))
         if self.buffer.copy is not None and self.buffer.copy.key == self._sources.key:
             ordered.insert(0, self.buffer.copy)
-        found: dict[tuple[StatePart, StatePart], Copy] = {}
+
+        by_parts: dict[tuple[StatePart, StatePart], Copy] = {}
         for copy in ordered:
-            found.setdefault((copy.shared, copy.own), copy)
-        return list(found.values())
+            by_parts.setdefault((copy.shared, copy.own), copy)
+        return list(by_parts.values())
 
     def _shared(self, part: StatePart) -> str:
         has_memory = "shared" in self.buffer.next
-        with nullcontext() if has_memory else self._sources.locks[part.digest]:
+        lock = nullcontext() if has_memory else self._sources.locks[part.digest]
+        with lock:
             if not has_memory and part in self._sources.loaded:
                 return "local"
-            label = self._part("shared", part)
+            source = self._part("shared", part)
             self._sources.loaded.setdefault(part, self.buffer.segments["shared"])
-            return label
+            return source
 
     def _part(self, name: str, part: StatePart) -> str:
         buffer = self.buffer
@@ -222,51 +251,59 @@ class Fetch:
             with segment.view(0, part.length) as view:
                 if digest_of(view, self._on_progress) == part.digest:
                     return "local"
-            self._tried.append(f"the {name} part in the buffer of rank {self._rank.rank} has another digest")
+            self._tried.append(
+                f"the {name} part in the buffer of rank {self._rank.rank} is corrupted (digest mismatch)"
+            )
+
         segment = self._segment(name, part)
         with segment.view(0, part.length) as view, self._sources.locks[part.digest]:
-            label = self._fill(name, part, view, segment)
+            source = self._fill(name, part, view, segment)
             # From now on other ranks of this host find it here.
             buffer.places.append(self._services.contents.add(part, segment, self._rank.rank))
-        return label
+        return source
 
     def _segment(self, name: str, part: StatePart) -> Segment:
         """Return memory of the buffer for the part. The current memory is used if it is large enough."""
         buffer = self.buffer
         segment = buffer.segments.get(name)
-        self._services.contents.remove([place for place in buffer.places if place.segment is segment])
-        buffer.places = [place for place in buffer.places if place.segment is not segment]
+        self._services.contents.remove([location for location in buffer.places if location.segment is segment])
+        buffer.places = [location for location in buffer.places if location.segment is not segment]
         if segment is not None and segment.capacity >= part.length:
             return segment
+
         if segment is not None:
             del buffer.segments[name]
             self._services.memory.give_back(segment)
         if name in buffer.coming and buffer.coming[name].capacity >= part.length:
             buffer.segments[name] = buffer.coming.pop(name)
             return buffer.segments[name]
-        what = f"restoring the {name} part of rank {self._rank.rank}"
-        buffer.segments[name] = self._services.memory.take_touched(part.length, what, self._on_progress)
+
+        purpose = f"restoring the {name} part of rank {self._rank.rank}"
+        buffer.segments[name] = self._services.memory.take_touched(part.length, purpose, self._on_progress)
         return buffer.segments[name]
 
     def _fill(self, name: str, part: StatePart, view: memoryview, segment: Segment) -> str:
         self._moved += part.length
         if part.length == 0 or self._from_memory(part, view, segment):
             return "local"
-        if label := self._from_peers(name, part, view):
-            return label
+        if source := self._from_peers(name, part, view):
+            return source
         if self._from_files(name, part, view):
             return "durable"
-        raise PartMissing(f"no source has the {name} part {part.digest} of {part.length} bytes")
+        raise PartMissing(f"no source has the {name} part of the snapshot (digest {part.digest}, {part.length} bytes)")
 
     def _from_memory(self, part: StatePart, view: memoryview, segment: Segment) -> bool:
-        with self._services.contents.reading(part.digest, but=segment) as place:
-            if place is None or place.part != part:
+        with self._services.contents.reading(part.digest, but=segment) as location:
+            if location is None or location.part != part:
                 return False
-            with place.segment.view(0, part.length) as there:
-                if copy_with_digest(there, view, self._on_progress) == part.digest:
+            with location.segment.view(0, part.length) as source_view:
+                if copy_with_digest(source_view, view, self._on_progress) == part.digest:
                     return True
-        self._tried.append(f"part {part.digest} of rank {place.rank} in this vault has another digest")
-        self._services.contents.remove([place])
+
+        self._tried.append(
+            f"snapshot part {part.digest} of rank {location.rank} in this vault is corrupted (digest mismatch)"
+        )
+        self._services.contents.remove([location])
         return self._from_memory(part, view, segment)
 
     def _from_peers(self, name: str, part: StatePart, view: memoryview) -> str | None:
@@ -276,12 +313,14 @@ class Fetch:
                 with puller:
                     self._puller = puller  # before the check, so that ``cancel`` never misses it
                     if self._cancelled:
-                        raise TransferError("the load was cancelled")
+                        raise TransferError("the restore was cancelled")
                     puller.pull(part, view, on_progress=self._on_progress)
             except VaultError as error:
-                self._source_failed = self._source_failed or not isinstance(error, (PartMissing, DigestMismatch))
+                if not isinstance(error, (PartMissing, DigestMismatch)):
+                    self._source_failed = True
                 self._tried.append(f"{holder.peer.node_id}: {error}")
                 continue
+
             if name != "shared" or self._rank.rank in holder.ranks:
                 return "peer"
             return "replica"
@@ -291,14 +330,17 @@ class Fetch:
         options = self._services.options
         tried = set()
         for copy in self._sources.files():
-            if copy.part(name) != part or name not in copy.has or options.durable_directory is None or copy in tried:
+            has_part = copy.part(name) == part and name in copy.has
+            if not has_part or options.durable_directory is None or copy in tried:
                 continue
             tried.add(copy)
+
             try:
                 layout.read_part(options.durable_directory, options.run_id, copy, name, view, self._on_progress)
             except VaultError as error:
-                self._source_failed = self._source_failed or is_outage(error)
-                if isinstance(error, DamagedFile) and not is_outage(error):
+                if is_outage(error):
+                    self._source_failed = True
+                elif isinstance(error, DamagedFile):
                     damaged = vault_events.CheckpointDamaged(**asdict(error.damage))
                     self._services.loop.call(partial(self._services.emit, damaged))
                 self._tried.append(str(error))

@@ -33,16 +33,20 @@ class HostRanks:
 
     def get(self, number: int, restored: Key | None) -> LocalRank:
         """Return this local rank. One that was here before gets its memory back, unless the group has another size."""
-        found = self.local.get(number)
-        if found is None and not self.is_resized:
-            found = self._take_retired(number, self.world_size, restored)
-        self.local[number] = found = found or self._create(number)
-        return found
+        rank = self.local.get(number)
+        if rank is None and not self.is_resized:
+            rank = self._take_retired(number, self.world_size, restored)
+        if rank is None:
+            rank = self._create(number)
+        self.local[number] = rank
+        return rank
 
     def donor(self, number: int, old_size: int, restored: Key) -> LocalRank:
         """Return the retired rank into which this rank's snapshot is loaded. An old rank is its own donor."""
         old_number = donor_of(number, old_size)
-        donor = self._take_retired(old_number, old_size, restored) or self._create(old_number)
+        donor = self._take_retired(old_number, old_size, restored)
+        if donor is None:
+            donor = self._create(old_number)
         self._retired[donor] = old_size
         return donor
 
@@ -57,24 +61,35 @@ class HostRanks:
         """Seal the snapshots whose shared part another rank has sealed by now."""
         for rank in self.local.values():
             for key, checksum in rank.unmatched().items():
-                stored = {other: found for other in self.local.values() if (found := other.stored(key)) is not None}
-                part = next((part for part, its in stored.values() if its == checksum), None)
-                if part is not None:
-                    rank.match(key, part)
-                elif any(not its and other.memory.content == rank.memory.content for other, (_, its) in stored.items()):
-                    rank.drop(key)  # the keeper had its grant before the ranks began to share
+                self._match_snapshot(rank, key, checksum)
+
+    def _match_snapshot(self, rank: LocalRank, key: Key, checksum: str) -> None:
+        keeper_lacks_checksum = False
+        for other in self.local.values():
+            stored = other.stored(key)
+            if stored is None:
+                continue
+            shared_part, stored_checksum = stored
+            if stored_checksum == checksum:
+                rank.match(key, shared_part)
+                return
+            if not stored_checksum and other.memory.content == rank.memory.content:
+                keeper_lacks_checksum = True
+
+        if keeper_lacks_checksum:
+            rank.drop(key)  # the keeper had its grant before the ranks began to share
 
     def separate(self, verdict: GroupVerdict) -> bool:
         """Drop the snapshots that will never match. Return whether ranks have turned out not to be replicas."""
-        found = False
+        has_diverged = False
         for rank in self.local.values():
             for key, checksum in rank.unmatched().items():
                 if key == verdict.unlike:
                     rank.memory.learn(checksum)
-                    found = True
+                    has_diverged = True
                 if verdict.reusable(key):
                     rank.drop(key)
-        return found
+        return has_diverged
 
     def trim_retired(self, keep: Callable[[Key], bool], *, with_memory: Container[LocalRank] = ()) -> None:
         """Drop the snapshots that are not to be kept, and free the empty buffers, except those ``with_memory``."""
@@ -85,14 +100,15 @@ class HostRanks:
                     rank.memory.free_empty()
 
     def close_retired(self, only: Container[LocalRank] | None = None) -> None:
-        for rank in [rank for rank in self._retired if not rank.restoring and (only is None or rank in only)]:
-            del self._retired[rank]
-            rank.close()
+        for rank in list(self._retired):
+            if not rank.restoring and (only is None or rank in only):
+                del self._retired[rank]
+                rank.close()
 
     def _take_retired(self, number: int, world_size: int, key: Key | None) -> LocalRank | None:
         """Remove and return this rank of a group of this size. Of several, one that has the key comes first."""
-        found = [rank for rank, size in self._retired.items() if (rank.rank, size) == (number, world_size)]
-        best = max(found, key=lambda rank: key is not None and rank.find(key) is not None, default=None)
+        candidates = [rank for rank, size in self._retired.items() if (rank.rank, size) == (number, world_size)]
+        best = max(candidates, key=lambda rank: key is not None and rank.find(key) is not None, default=None)
         if best is not None:
             del self._retired[best]
         return best

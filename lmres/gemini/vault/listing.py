@@ -82,23 +82,29 @@ class KnownFiles:
         self._changed |= keys
 
     def note_complete(self, key: Key | None) -> None:
-        self.complete = key or self.complete
+        if key is not None:
+            self.complete = key
 
     def _find_durable(self) -> None:
         """Keys of another history and those that were rolled back do not count, or they would displace this run's.
 
         A key of another number of ranks needs the files of all of these, since no vault speaks for some.
         """
-        task = self.assignment
+        assignment = self.assignment
         self.durable = set()
-        if task is None or not task.ranks:
+        if assignment is None or not assignment.ranks:
             return
-        for key, histories in self._histories.items():
-            size = self.listed[key].world_size if key in self.listed else 0
-            ranks = task.ranks if size in (0, task.world_size) else range(size)
-            is_continued = key.origin == task.generation or (task.safe is not None and key <= task.safe)
-            is_abandoned = key in self.listed and self.listed[key].is_banned and key != task.safe
-            if is_continued and not is_abandoned and all(histories.get(rank) == self.history for rank in ranks):
+
+        for key, lineages in self._histories.items():
+            listed = self.listed.get(key)
+            ranks: Sequence[int] = assignment.ranks
+            if listed is not None and listed.world_size not in (0, assignment.world_size):
+                ranks = range(listed.world_size)
+            is_continued = key.origin == assignment.generation or (
+                assignment.safe is not None and key <= assignment.safe
+            )
+            is_abandoned = listed is not None and listed.is_banned and key != assignment.safe
+            if is_continued and not is_abandoned and all(lineages.get(rank) == self.history for rank in ranks):
                 self.durable.add(key)
 
 
@@ -119,13 +125,15 @@ class Listing:
 
     def refresh(self) -> None:
         """Start to read the directory. The event ``CheckpointsListed`` follows."""
-        if (directory := self._services.options.durable_directory) is not None:
-            self.found = replace(self.found, unlisted=f"{directory} has not answered yet")
+        directory = self._services.options.durable_directory
+        if directory is not None:
+            self.found = replace(self.found, unlisted=f"listing {directory} has not finished yet")
             self._read(directory)
 
     def restrict(self, ranks: frozenset[int] | None, *, has_written: bool) -> None:
         """Read the files of these ranks from now on. ``has_written``: a reading that has begun may miss new files."""
-        self._is_outdated |= has_written or ranks != self.ranks
+        if has_written or ranks != self.ranks:
+            self._is_outdated = True
         self.ranks = ranks
 
     def _read(self, directory: str) -> None:
@@ -141,13 +149,22 @@ class Listing:
         if self._is_outdated:
             self._read(directory)
             return
-        found = found or layout.Scanned(unlisted=f"{directory} cannot be read: {error!r}")
-        before, self.found = self.found, found
-        self._progress.ever |= bool(found.copies)
+
+        if found is None:
+            found = layout.Scanned(unlisted=f"{directory} cannot be read: {error!r}")
+        previous_scan = self.found
+        self.found = found
+
+        if found.copies:
+            self._progress.ever = True
         if not found.unlisted:
             self._files.note_listed(found.copies)
             self._services.changed()
-        if found != before:
+        if found != previous_scan:
             self._services.emit(vault_events.CheckpointsListed(damage=list(found.damage)))
         if found.unlisted:
-            self._services.loop.after(_AGAIN_S, lambda: self._read(directory) if self.found is found else None)
+            self._services.loop.after(_AGAIN_S, partial(self._retry, directory, found))
+
+    def _retry(self, directory: str, failed_scan: layout.Scanned) -> None:
+        if self.found is failed_scan:
+            self._read(directory)

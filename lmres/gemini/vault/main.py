@@ -51,29 +51,32 @@ _PORT_TRIES = 8
 
 def serve(options: VaultOptions, private: socket.socket, path: Path) -> None:
     """Run until the vault is no longer needed. ``path``: the socket's file, which is removed at the end."""
-    file = None
+    socket_stat = None
     with contextlib.suppress(OSError):
-        file = path.stat()
-    loop = EventLoop(lambda error: log("".join(traceback.format_exception(error))[-MAX_LOG_LINE:]))
-    cores = len(os.sched_getaffinity(0))
+        socket_stat = path.stat()
+
+    def log_exception(error: BaseException) -> None:
+        log("".join(traceback.format_exception(error))[-MAX_LOG_LINE:])
 
     def emit(event: vault_events.VaultEvent) -> None:
-        reception.emit(event)
+        server.emit(event)
 
     def changed() -> None:
         core.changed()
 
-    def room(held: int) -> MemoryRoom:
+    def measure_memory(held_bytes: int) -> MemoryRoom:
         workers = services.worker_processes.copy()  # other threads call this too
-        below_peaks = [max(0, below_peak_bytes(pid) - restored) for pid, restored in workers.items()]
-        return host_room(held, services.options.memory_limit_fraction, below_peaks)
+        below_peaks = [max(0, below_peak_bytes(pid) - restored_bytes) for pid, restored_bytes in workers.items()]
+        return host_room(held_bytes, services.options.memory_limit_fraction, below_peaks)
 
+    loop = EventLoop(log_exception)
+    cores = len(os.sched_getaffinity(0))
     services = Services(
         options=options,
         secret=read_secret(options.secret_file),
         loop=loop,
         connecting=Threads(loop, "connect", _CONNECTING),
-        memory=SegmentPool(room),
+        memory=SegmentPool(measure_memory),
         contents=PartIndex(),
         hashing=Threads(loop, "hash", max(1, min(_MOVING, cores // 2)), low_priority=True),
         touching=Threads(loop, "touch", max(2, min(_TOUCHING, cores))),
@@ -88,16 +91,48 @@ def serve(options: VaultOptions, private: socket.socket, path: Path) -> None:
         copy_rate=CopyRate(options.copy_bytes_per_s),
     )
     control = listen(options.address, options.ports)
-    parts = _serve_parts(services)
-    core = VaultCore(services, parts_port=parts.port)
-    reception = Reception(services, core, private=private, control=control, parts_port=parts.port)
+    part_server = _serve_parts(services)
+    core = VaultCore(services, parts_port=part_server.port)
+    server = Reception(services, core, private=private, control=control, parts_port=part_server.port)
+
+    if isinstance(private.getsockname(), str):  # else it has no file from the start
+        _listen_on_abstract_address(loop, server, path)
+    _start_periodic_checks(services, core, server)
+    _host, port, *_ = control.getsockname()
+    log(f"started the vault of {options.node_id} for run {options.run_id}: process {os.getpid()}, port {port}")
+
+    # The loaded modules stay for good, so the garbage collector need not check them again.
+    gc.collect()
+    gc.freeze()
+    loop.run()
+
+    with contextlib.suppress(OSError):
+        # The socket file may belong to another vault by now.
+        if socket_stat is not None and os.path.samestat(path.stat(), socket_stat):
+            path.unlink()
+    server.close()
+    core.close()
+    part_server.close()
+    services.writing.join(_WRITER_S)
+    log("the vault process is exiting")
+
+
+def _listen_on_abstract_address(loop: EventLoop, reception: Reception, path: Path) -> None:
+    try:
+        reception.accept_at(unix.listen_without_file(path))
+    except OSError:  # the vault before this one has not ended yet
+        loop.at_tick(lambda: _listen_on_abstract_address(loop, reception, path))
+
+
+def _start_periodic_checks(services: Services, core: VaultCore, reception: Reception) -> None:
+    loop = services.loop
 
     def check_agent() -> None:
-        away_s = reception.away_s
-        if away_s > _LEAVE_S:
+        absent_s = reception.away_s
+        if absent_s > _LEAVE_S:
             core.leave_group()
-        if away_s > services.options.linger_s or (away_s > _ALONE_S and not reception.visited):
-            log(f"no agent for {away_s:.1f} s: the vault process ends")
+        if absent_s > services.options.linger_s or (absent_s > _ALONE_S and not reception.visited):
+            log(f"no agent for {absent_s:.1f} s; shutting down the vault process")
             loop.stop()
         loop.at_tick(check_agent)
 
@@ -105,61 +140,42 @@ def serve(options: VaultOptions, private: socket.socket, path: Path) -> None:
         core.allocator.yield_to_workers()
         loop.at_tick(check_memory)
 
-    def listen_without_file() -> None:
-        try:
-            reception.accept_at(unix.listen_without_file(path))
-        except OSError:  # the vault before this one has not ended yet
-            loop.at_tick(listen_without_file)
-
-    if isinstance(private.getsockname(), str):  # else it has no file from the start
-        listen_without_file()
     check_agent()
     check_memory()
-    log(f"vault of {options.node_id} for run {options.run_id}: process {os.getpid()}, port {control.getsockname()[1]}")
-    # The loaded modules stay for good, so the garbage collector need not check them again.
-    gc.collect()
-    gc.freeze()
-    loop.run()
-    with contextlib.suppress(OSError):
-        if file is not None and os.path.samestat(path.stat(), file):  # it may belong to another vault by now
-            path.unlink()
-    reception.close()
-    core.close()
-    parts.close()
-    services.writing.join(_WRITER_S)
-    log("the vault process ends")
 
 
 def _serve_parts(services: Services) -> PartServer:
     """Serve the parts at the vault's address, and at the same port of its address for copies. Raises OSError."""
     options = services.options
-    second = None
-    first = listen(options.address, options.ports)
+    copy_listener = None
+    listener = listen(options.address, options.ports)
     for _ in range(_PORT_TRIES):
-        host, port = first.getsockname()[:2]
+        host, port = listener.getsockname()[:2]
         if options.copy_address is None or host in (options.copy_address, "0.0.0.0", "::"):
             break
         try:
-            second = listen_on(options.copy_address, (port, port))
+            copy_listener = listen_on(options.copy_address, (port, port))
             break
         except OSError as error:  # the port may be in use there. If none is free, other vaults report the detour
-            log(f"cannot listen at {options.copy_address} port {port}: {error}")
-            first.close()
-            first = listen(options.address, options.ports)
-    run_id = options.run_id
-    secret = services.secret
-    parts = PartServer(services.contents, first, run_id=run_id, secret=secret, log=log, rate=services.copy_rate)
-    if second is not None:
-        parts.accept_at(second)
-    return parts
+            log(f"failed to listen on {options.copy_address} port {port} (checkpoint.copy_network): {error}")
+            listener.close()
+            listener = listen(options.address, options.ports)
+
+    server = PartServer(
+        services.contents, listener, run_id=options.run_id, secret=services.secret, log=log, rate=services.copy_rate
+    )
+    if copy_listener is not None:
+        server.accept_at(copy_listener)
+    return server
 
 
 def main(argv: list[str]) -> None:
     # The event loop must run soon when it is needed, while the other threads move bytes.
     sys.setswitchinterval(_SWITCH_S)
-    private = begin(int(argv[0]), files=_WANTED_FILES)
+    listener_fd, socket_path, options_json = argv[:3]
+    listener = begin(int(listener_fd), files=_WANTED_FILES)
     try:
-        serve(msgspec.json.decode(argv[2], type=VaultOptions), private, Path(argv[1]))
+        serve(msgspec.json.decode(options_json, type=VaultOptions), listener, Path(socket_path))
     except BaseException:
         log(traceback.format_exc())
         raise

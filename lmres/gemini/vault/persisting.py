@@ -17,7 +17,7 @@ Rules:
 from collections.abc import Callable, Collection, Mapping, Sequence
 from enum import Enum, auto
 from functools import partial
-from typing import TypeAlias
+from typing import NamedTuple
 
 from lmres.errors import DurableError
 from lmres.gemini import vault_events
@@ -42,7 +42,6 @@ SILENT_S = 60.0
 """Any other write counts as failed after this long, but goes on."""
 _LOOK_S = 0.5
 _AGAIN_S = 1.0
-_Order: TypeAlias = tuple[tuple[Doubt, ...], int]
 _MAX_PROBLEM = 1000
 
 
@@ -59,7 +58,8 @@ class Persister:
         self.abandoner = _Abandoner(services, self)
         self._job: WriteJob | None = None
         self._sources: list[_Source] = []  # of the job's snapshots
-        self._began_s = self._took_s = 0.0  # of the present job, and of the last one that has worked
+        self._began_s = 0.0  # of the present job
+        self._took_s = 0.0  # of the last job that has worked
         self._moved_s = 0.0  # when the job has last made progress
         self._begun: Key | None = None  # the newest key of this generation that was begun
         self._waiting: dict[Key, tuple[list[RankBuffer], dict[int, int]]] = {}  # with the writers of shared parts
@@ -79,15 +79,17 @@ class Persister:
         return self._last_finite is not None and (self.is_writing or self._marking > 0)
 
     def assign(self, assignment: Assignment, history: int) -> None:
-        before = self.files.assignment
-        if before is not None and before.generation != assignment.generation:
+        previous = self.files.assignment
+        if previous is not None and previous.generation != assignment.generation:
             self._begun = None
             self._failed = None
             for key in list(self._waiting):
                 self._stop_waiting(key)
-        new = tuple(each for each in assignment.skipped if each not in self.files.skipped)
-        if new and 0 in assignment.ranks and (directory := self._services.options.durable_directory) is not None:
-            self._write_mark(partial(mark_skipped, directory, self._services.options.run_id, new))
+
+        newly_skipped = tuple(steps for steps in assignment.skipped if steps not in self.files.skipped)
+        directory = self._services.options.durable_directory
+        if newly_skipped and 0 in assignment.ranks and directory is not None:
+            self._write_mark(partial(mark_skipped, directory, self._services.options.run_id, newly_skipped))
         self.files.assign(assignment, history)
 
     def follow(self, verdict: GroupVerdict, ranks: Sequence[LocalRank]) -> None:
@@ -95,16 +97,20 @@ class Persister:
         if verdict.number >= 0:
             self._is_announced = verdict.is_failing
             self.files.note_complete(verdict.in_files)
+
         sharing = dict(verdict.sharing)
         self._write_lasting(verdict, ranks)
         for key in reversed(verdict.persist):
             if self._job is None and self._is_new(key):
                 self._begin(key, ranks, dict(sharing.get(key, ())))
+
         self._set_aside_last_finite(verdict.last_finite)
-        if (anchor := verdict.anchor) is not None and verdict.kept_files and anchor not in self.files.certified:
+        anchor = verdict.anchor
+        if anchor is not None and verdict.kept_files and anchor not in self.files.certified:
             self.files.certified.add(anchor)
             if any(rank.rank == 0 for rank in ranks):
                 self._mark(anchor, layout.CERTIFIED)  # for the next job
+
         job = self._job
         if job is not None and (job.key != verdict.safe or any(rank.last_step > job.key.step for rank in ranks)):
             for source in self._sources:
@@ -115,20 +121,26 @@ class Persister:
         options = self._services.options
         if options.durable_directory is None:
             return None
-        is_any = verdict.wants_files or any(rank.not_finite_step is not None for rank in ranks)
-        shared: dict[Key, dict[int, str]] = {
-            key: {}
-            for key in complete
-            if is_any
-            or is_due(key, verdict.safe, options.durable_every)
-            or is_lasting(key.step, options.retention.every)
-        }
-        for copy in (copy for rank in (ranks if shared else ()) for copy in rank.copies()):
-            if copy.key in shared and copy.shared.length:
-                shared[copy.key][copy.rank] = copy.shared.digest
+
+        may_persist_any = verdict.wants_files or any(rank.not_finite_step is not None for rank in ranks)
+        shared_digests: dict[Key, dict[int, str]] = {}
+        for key in complete:
+            if (
+                may_persist_any
+                or is_due(key, verdict.safe, options.durable_every)
+                or is_lasting(key.step, options.retention.every)
+            ):
+                shared_digests[key] = {}
+
+        if shared_digests:
+            for rank in ranks:
+                for copy in rank.copies():
+                    if copy.key in shared_digests and copy.shared.length:
+                        shared_digests[copy.key][copy.rank] = copy.shared.digest
+
         return Writing(
             is_busy=self.is_writing,
-            shared=shared,
+            shared=shared_digests,
             failed=self._failed,
             problem=self.problem if self._failed is not None else "",
             is_announced=self._is_announced,
@@ -160,8 +172,8 @@ class Persister:
     def give_way(self) -> None:
         """Cancel the current write if it has spare memory, since that is needed for a state."""
         job = self._job
-        if job is not None and job.key != self._last_finite and any(each.spare for each in self._sources):
-            self._services.log(f"{job.key} is not written to files: its memory is needed")
+        if job is not None and job.key != self._last_finite and any(source.spare for source in self._sources):
+            self._services.log(f"cancelling the checkpoint of {job.key} to free memory for snapshots")
             self.stop()
 
     def stop(self) -> None:
@@ -176,16 +188,20 @@ class Persister:
 
     def _write_lasting(self, verdict: GroupVerdict, ranks: Sequence[LocalRank]) -> None:
         """Begin with the oldest ordered key that must not be skipped, and keep the others in memory."""
-        every = self._services.options.retention.every
+        keep_every = self._services.options.retention.every
         sharing = dict(verdict.sharing)
         for key in verdict.persist:
-            if key not in self._waiting and self._is_new(key) and is_lasting(key.step, every):
-                self._waiting[key] = _sealed(ranks, key), dict(sharing.get(key, ()))
-                for buffer in self._waiting[key][0]:
+            if key not in self._waiting and self._is_new(key) and is_lasting(key.step, keep_every):
+                buffers = _sealed(ranks, key)
+                writers = dict(sharing.get(key, ()))
+                self._waiting[key] = (buffers, writers)
+                for buffer in buffers:
                     buffer.pins += 1
+
         for key in sorted(self._waiting):
             if self._job is None:
-                self._begin(key, ranks, self._stop_waiting(key))
+                writers = self._stop_waiting(key)
+                self._begin(key, ranks, writers)
             elif self._failed is not None:
                 self._stop_waiting(key)
 
@@ -208,46 +224,54 @@ class Persister:
     def _mark(self, key: Key, name: str) -> None:
         directory = self._services.options.durable_directory
         run_id = self._services.options.run_id
-        assert directory is not None, "the key is in files"
+        assert directory is not None, "a persisted step implies a checkpoint directory"
         self._write_mark(partial(mark, directory, run_id, key, name))
 
     def _write_mark(self, write: Callable[[], None]) -> None:
         self._marking += 1
 
-        def done(_: None, error: Exception | None) -> None:
+        def on_done(_: None, error: Exception | None) -> None:
             self._marking -= 1
             if error is not None:
                 self._services.emit(vault_events.OperationFailed(reason=str(error)))
 
-        self._services.writing.run(write, done)
+        self._services.writing.run(write, on_done)
 
     def _begin(self, key: Key, ranks: Sequence[LocalRank], writers: Mapping[int, int]) -> None:
         """Start the job for this key, if all local ranks have all its parts. ``writers``: see ``sharing_ranks``."""
         options = self._services.options
         copies = {buffer: buffer.copy for buffer in _sealed(ranks, key) if buffer.copy is not None}
-        with_shared = {copy.shared: buffer for buffer, copy in copies.items() if "shared" in buffer.segments}
-        is_complete = len(copies) == len(ranks) > 0 and all(copy.shared in with_shared for copy in copies.values())
+        shared_buffers = {copy.shared: buffer for buffer, copy in copies.items() if "shared" in buffer.segments}
+        has_all_ranks = bool(ranks) and len(copies) == len(ranks)
+        is_complete = has_all_ranks and all(copy.shared in shared_buffers for copy in copies.values())
         if options.durable_directory is None or not is_complete:
             return
-        here = sharing_ranks({copy.rank: copy.shared for copy in copies.values() if copy.shared.length})
-        writers = {**here, **writers}
+
+        local_writers = sharing_ranks({copy.rank: copy.shared for copy in copies.values() if copy.shared.length})
+        writers = {**local_writers, **writers}
         for buffer, copy in copies.items():
             if copy.rank in writers:
                 buffers = {"own": buffer}
             else:
-                buffers = {"own": buffer, "shared": with_shared[copy.shared]}
+                buffers = {"own": buffer, "shared": shared_buffers[copy.shared]}
             snapshot = SnapshotToWrite(copy.for_files(writers), {}, writers.get(copy.rank))
             self._sources.append(_Source(self._services, snapshot, buffers, most_spare=2 * len(ranks)))
+
         self._begun = key
         self._began_s = self._services.loop.attended_s
         snapshots = [source.snapshot for source in self._sources]
-        directory = options.durable_directory
-        self._job = job = WriteJob(
-            *(PERIODIC, directory, options.run_id, key, snapshots),
+        job = WriteJob(
+            PERIODIC,
+            options.durable_directory,
+            options.run_id,
+            key,
+            snapshots,
             retention=options.retention,
             skipped=self.files.skipped,
             on_progress=self._moved,
         )
+        self._job = job
+
         self._moved()
         self._services.writing.run(job.run, partial(self._ended, job))
         self._services.loop.call(self._services.changed)  # the coordinator is to know that this vault is busy
@@ -264,35 +288,47 @@ class Persister:
         self._services.loop.after(_LOOK_S, partial(self._watch, job))
         if any(source.state is _SourceState.COPYING for source in self._sources):
             return
-        silent_s = self._services.loop.attended_s - self._moved_s
+
+        stalled_s = self._services.loop.attended_s - self._moved_s
         directory = self._services.options.durable_directory
         for source in self._sources:
             source.unpin_if_read()
+
         key = job.key
-        do_captures_wait = any(each.state is _SourceState.NO_SPARE and each.pinned for each in self._sources)
-        if silent_s >= HOLD_S and key != self._last_finite and do_captures_wait:
-            why = "captures waited for it, since checkpoint.memory_limit_fraction leaves no memory for a copy"
-            self._fail(key, f"{directory} has taken no data for {HOLD_S:g} s, so step {key.step} is given up: {why}")
+        blocks_captures = any(source.state is _SourceState.NO_SPARE and source.pinned for source in self._sources)
+        if stalled_s >= HOLD_S and key != self._last_finite and blocks_captures:
+            problem = (
+                f"writing to {directory} made no progress for {HOLD_S:g} s, so the checkpoint of step {key.step} was"
+                " cancelled: it blocked new snapshots, because checkpoint.memory_limit_fraction leaves no memory for a"
+                " staging copy"
+            )
+            self._fail(key, problem)
             self.stop()
             self._services.changed()
-        elif silent_s >= SILENT_S and self._failed != key:
-            self._fail(key, f"{directory} has taken no data of step {key.step} for {SILENT_S:g} s")
+        elif stalled_s >= SILENT_S and self._failed != key:
+            self._fail(key, f"writing step {key.step} to {directory} made no progress for {SILENT_S:g} s")
             self._services.changed()
 
     def _fail(self, key: Key, problem: str) -> None:
         """Note the first problem of a key. A recovery may have overwritten the memory of an earlier generation's."""
+        if self._failed == key:
+            return
+
         assignment = self.files.assignment
         is_current = assignment is not None and key.origin == assignment.generation
-        if self._failed != key and (is_current or problem != self.problem):
+        if is_current or problem != self.problem:
             self._services.log(problem)
-        if self._failed != key and is_current:
+        if is_current:
             self._failed = key
             self.problem = problem[:_MAX_PROBLEM]
 
     def _ended(self, job: WriteJob, _: None, error: Exception | None) -> None:
-        sources, self._sources, self._job = self._sources, [], None
+        sources = self._sources
+        self._sources = []
+        self._job = None
         if job.key not in self._pruner.ordered:
-            self.files.note_written([each.copy for each in job.snapshots if each.is_written])
+            self.files.note_written([snapshot.copy for snapshot in job.snapshots if snapshot.is_written])
+
         if error is None:
             self._failed = None
             self.problem = ""
@@ -300,6 +336,7 @@ class Persister:
             self._services.emit(vault_events.CheckpointWritten(step=job.key.step, origin=job.key.origin))
         elif not job.is_cancelled:
             self._fail(job.key, str(error))
+
         for source in sources:
             source.close()
         self._services.changed()
@@ -383,23 +420,26 @@ class _Source:
         If the bytes change meanwhile, the digest shows it.
         """
         memory = self._services.memory
-        spare = {}
+        staging = {}
         try:
             for name, segment in self._segments.items():  # the size of the buffer, since that of a part varies
-                spare[name] = memory.take_touched(segment.capacity, "writing to files")
+                staging[name] = memory.take_touched(segment.capacity, "staging a checkpoint")
         except MemoryRefused:
-            for segment in spare.values():
+            for segment in staging.values():
                 memory.spare(segment, most=self._most_spare)
             return {}
-        for name, segment in spare.items():
+
+        for name, segment in staging.items():
             length = self.snapshot.copy.part(name).length
-            with segment.view(0, length) as there, self._segments[name].view(0, length) as here:
-                copy_bytes(here, there)
-        return spare
+            with segment.view(0, length) as target, self._segments[name].view(0, length) as source:
+                copy_bytes(source, target)
+        return staging
 
     def _copied(self, spare: dict[str, Segment] | None, error: Exception | None) -> None:
         if error is not None:
-            self._services.log(f"{self.snapshot.copy.key} could not be copied to spare memory: {error!r}")
+            self._services.log(
+                f"failed to make a staging copy for the checkpoint of {self.snapshot.copy.key}: {error!r}"
+            )
         self.spare = spare or {}
         self.state = _SourceState.SPARE if spare else _SourceState.NO_SPARE
         self._after_copy()
@@ -410,12 +450,15 @@ class _Source:
             self._unpin()
 
     def _read_from(self, segments: Mapping[str, Segment]) -> None:
-        self._open += [segment for segment in segments.values() if segment.acquire()]
+        for segment in segments.values():
+            if segment.acquire():
+                self._open.append(segment)
         self.snapshot.fds.update({name: segment.fd for name, segment in segments.items()})
 
     def _unpin(self) -> None:
         while self.pinned:
-            self.pinned.pop().pins -= 1
+            buffer = self.pinned.pop()
+            buffer.pins -= 1
             self._services.loop.call(self._services.changed)
 
 
@@ -434,48 +477,59 @@ class _Pruner:
     def remove(self, keys: Sequence[Key], kept: Collection[Key]) -> None:
         """``kept``: old steps that stay. A vault that has taken over its ranks may not know of them."""
         self._kept = kept
-        if new := set(keys) - self.ordered:
+        new_keys = set(keys) - self.ordered
+        if new_keys:
             self.ordered = set(keys)
-            self._files.note_removed(new)
-            self._waiting |= new
+            self._files.note_removed(new_keys)
+            self._waiting |= new_keys
             self._begin()
 
     def _begin(self) -> None:
         options = self._services.options
-        files = self._files
-        if self._is_busy or not self._waiting or files.assignment is None or options.durable_directory is None:
+        catalog = self._files
+        if self._is_busy or not self._waiting or catalog.assignment is None or options.durable_directory is None:
             return
-        ranks = files.assignment.ranks
-        complete = files.complete
-        is_replaced = complete is not None and complete in files.durable and min(self._waiting) < complete
+
+        ranks = catalog.assignment.ranks
+        complete = catalog.complete
+        is_replaced = complete is not None and complete in catalog.durable and min(self._waiting) < complete
+        keys_to_keep = {*catalog.durable, *self._kept} if is_replaced else set()
         prune = partial(
             layout.prune,
             options.durable_directory,
             options.run_id,
-            {*files.durable, *self._kept} if is_replaced else set(),
-            history=files.history,
+            keys_to_keep,
+            history=catalog.history,
             ranks=ranks,
             also=self._waiting if 0 in ranks else (),  # else every host would read a step that lacks rank 0
             retention=options.retention,
         )
+
         self._waiting = set()
         self._is_busy = True
         self._services.writing.run(prune, self._ended)
 
     def _ended(self, pruned: layout.Pruned | None, error: Exception | None) -> None:
         self._is_busy = False
-        pruned = pruned or layout.Pruned(removed=(), problems=(str(error),))
+        if pruned is None:
+            pruned = layout.Pruned(removed=(), problems=(str(error),))
         for problem in pruned.problems:
-            self._services.log(f"removing old files: {problem}")
+            self._services.log(f"failed to delete old checkpoints: {problem}")
+
         if pruned.refused and not self._has_warned:
             self._has_warned = True
             directory = self._services.options.durable_directory
             reason = (
-                f"old checkpoints are not removed ({pruned.refused[:_MAX_PROBLEM]}). It is tried again with each"
-                f" checkpoint, without another warning. If this job may not delete there, {directory} fills up"
+                f"failed to delete old checkpoints ({pruned.refused[:_MAX_PROBLEM]}); retrying after each checkpoint,"
+                f" without further warnings. Check that this job may delete files in {directory}, or it will fill up"
             )
             self._services.emit(vault_events.PruningFailed(reason=reason))
         self._begin()
+
+
+class _MarkRequest(NamedTuple):
+    step_ranges: tuple[Doubt, ...]
+    lineage: int
 
 
 class _Abandoner:
@@ -489,13 +543,13 @@ class _Abandoner:
         self._services = services
         self._persister = persister
         self._threads = Threads(services.loop, "abandon", 1)
-        self._order: _Order = ((), 0)
+        self._order = _MarkRequest(step_ranges=(), lineage=0)
         self._has_reported = False
         self._is_busy = False
 
     def abandon(self, doubts: tuple[Doubt, ...], history: int) -> None:
         """Start to mark the steps of this history that these doubts cover."""
-        self._order = (doubts, history)
+        self._order = _MarkRequest(doubts, history)
         self._has_reported = False
         if not self._is_busy:
             self._begin()
@@ -503,26 +557,34 @@ class _Abandoner:
     def _begin(self) -> None:
         directory = self._services.options.durable_directory
         self._is_busy = False
-        if directory is not None and self._order[0]:
+        if directory is not None and self._order.step_ranges:
             self._is_busy = True
-            done = partial(self._done, self._order, self._persister.is_writing)
-            self._threads.run(partial(self._mark, directory, *self._order), done)
+            on_done = partial(self._done, self._order, self._persister.is_writing)
+            self._threads.run(partial(self._mark, directory, self._order), on_done)
 
-    def _mark(self, directory: str, doubts: tuple[Doubt, ...], history: int) -> None:
+    def _mark(self, directory: str, request: _MarkRequest) -> None:
         """Mark the steps, in a thread. Raises DurableError."""
         run_id = self._services.options.run_id
-        found = layout.scan(directory, run_id, (0,))
-        for copy in found.copies:
-            if not copy.is_banned and copy.history in (0, history) and any(d.covers(copy.key) for d in doubts):
+        scan = layout.scan(directory, run_id, (0,))
+        for copy in scan.copies:
+            if copy.is_banned or copy.history not in (0, request.lineage):
+                continue
+            if any(step_range.covers(copy.key) for step_range in request.step_ranges):
                 mark(directory, run_id, copy.key, layout.BANNED)
-        if problem := found.unlisted or found.unreadable:
+
+        problem = scan.unlisted or scan.unreadable
+        if problem:
             raise DurableError(problem)
 
-    def _done(self, order: _Order, was_writing: bool, _: None, error: Exception | None) -> None:
+    def _done(self, order: _MarkRequest, was_writing: bool, _: None, error: Exception | None) -> None:
         if error is not None and not self._has_reported:
             self._has_reported = True
-            reason = f"until this works, a new job may continue from a step that this one has abandoned: {error}"
+            reason = (
+                f"failed to mark the checkpoints of rolled-back steps as abandoned: {error}; retrying. Until this"
+                " succeeds, a new job may resume from one of them"
+            )
             self._services.emit(vault_events.OperationFailed(reason=reason))
+
         if order != self._order:
             self._begin()
         elif error is not None or was_writing:

@@ -33,12 +33,14 @@ class SnapshotProgress:
         if newest is not None and self._verified_s + _VERIFIED_S <= now_s:
             self._verified_s = now_s
             self._emit(vault_events.SnapshotCertified(step=newest.step, origin=newest.origin, checks=["state"]))
+
         anchor = verdict.anchor
-        safe = verdict.safe
         if anchor is not None and anchor != self._anchor:
             self._anchor = anchor
             checks = ["state", "replay"] if anchor in verdict.verified else ["replay"]
             self._emit(vault_events.SnapshotCertified(step=anchor.step, origin=anchor.origin, checks=checks))
+
+        safe = verdict.safe
         if safe is None:
             return
         self.ever = True

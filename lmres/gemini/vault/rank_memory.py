@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from lmres.gemini.memory import PartPlace, Segment, Wish, whole_pages
 from lmres.gemini.protocol import messages
@@ -42,6 +42,11 @@ class Worker(Protocol):
     def close(self, reason: str) -> None: ...
 
 
+class UnmatchedSnapshot(NamedTuple):
+    seal: messages.Seal
+    own: StatePart
+
+
 @dataclass(slots=True, kw_only=True, eq=False)
 class RankBuffer(Buffer):
     """A buffer with its memory and its snapshot.
@@ -62,7 +67,7 @@ class RankBuffer(Buffer):
     copy: Copy | None = None
     print: StateDigest | None = None
     places: list[PartPlace] = field(default_factory=list)
-    unmatched: tuple[messages.Seal, StatePart] | None = None
+    unmatched: UnmatchedSnapshot | None = None
     is_dropped: bool = False
 
     @property
@@ -77,18 +82,19 @@ class RankMemory:
 
     def __init__(self, rank: int, services: Services) -> None:
         self.rank = rank
-        self.buffers = [
-            RankBuffer() for _ in range(BUFFERS_WITH_ANCHORS if services.options.anchors else BUFFERS_PER_RANK)
-        ]
+        buffer_count = BUFFERS_WITH_ANCHORS if services.options.anchors else BUFFERS_PER_RANK
+        self.buffers = [RankBuffer() for _ in range(buffer_count)]
         self.worker: Worker | None = None
         self.is_closed = False
         self.granted_checksum = False
         self.replays = True
+
         self._services = services
         self._asked: messages.Reserve | None = None
         self._learned = ""  # a digest or checksum that this rank's replicas have had too
         self._sizes: dict[str, int] = {}  # of the parts that this rank stores
-        self._has_asked = self._reserved = False  # of the present worker
+        self._has_asked = False  # of the present worker
+        self._reserved = False  # of the present worker
         self._wants_checksum = False
         self._number = 0
         self._round_s = 0.0  # as the present worker knows it
@@ -102,10 +108,13 @@ class RankMemory:
 
     def detach(self, *, dead: bool) -> None:
         """Release the worker. Its unfinished capture is lost, sealed ones stay. ``dead``: its process has ended."""
-        worker, self.worker = self.worker, None
+        worker = self.worker
+        self.worker = None
         self._has_asked = False
         self._reserved = False
-        if (granted := self.granted) is not None:
+
+        granted = self.granted
+        if granted is not None:
             self.clear(granted)
             granted.former_writer = None if dead else worker
 
@@ -120,13 +129,15 @@ class RankMemory:
         if buffer.former_writer is not None:
             buffer.former_writer = None
             while buffer.segments:
-                self._services.memory.give_back(buffer.segments.popitem()[1])
+                _, segment = buffer.segments.popitem()
+                self._services.memory.give_back(segment)
 
     def reserve(self, asked: messages.Reserve) -> None:
         """Note the sizes that the worker needs. It learns of its memory by its next grant."""
         self._asked = asked
         self._has_asked = True
-        self.replays = self.replays if asked.replays is None else asked.replays
+        if asked.replays is not None:
+            self.replays = asked.replays
         for buffer in self.buffers:
             self.replace_memory(buffer)
 
@@ -141,52 +152,65 @@ class RankMemory:
     @property
     def content(self) -> Hashable:
         """A value that is equal for the ranks that probably have the same shared part."""
-        asked = self._asked
-        if asked is None or not asked.layout or not asked.shared_bytes:
+        reservation = self._asked
+        if reservation is None or not reservation.layout or not reservation.shared_bytes:
             return self.rank
-        return self._learned or (asked.layout, asked.shared_bytes)
+        if self._learned:
+            return self._learned
+        return reservation.layout, reservation.shared_bytes
 
     @property
     def need(self) -> RankNeed | None:
         """The size of one buffer, None if no worker of this generation has asked yet."""
-        asked = self._asked
-        if asked is None:
+        reservation = self._asked
+        if reservation is None:
             return None
-        return RankNeed(shared=whole_pages(asked.shared_bytes), own=whole_pages(asked.own_bytes), content=self.content)
+        return RankNeed(
+            shared=whole_pages(reservation.shared_bytes), own=whole_pages(reservation.own_bytes), content=self.content
+        )
 
     @property
     def shared_buffers(self) -> int:
         """How many buffers have memory for a shared part, or are about to."""
-        return sum("shared" in buffer.next or "shared" in buffer.allocating for buffer in self.buffers)
+        return sum(1 for buffer in self.buffers if "shared" in buffer.next or "shared" in buffer.allocating)
 
     def fit(self, count: int, verdict: GroupVerdict, *, stores_shared: bool, wants_checksum: bool) -> list[Wish]:
         """Use ``count`` buffers from now on. Free what they do not need, and return the memory that they lack."""
         need = self.need
         assert need is not None
-        self._sizes = {"shared": need.shared, "own": need.own} if stores_shared else {"own": need.own}
+        if stores_shared:
+            self._sizes = {"shared": need.shared, "own": need.own}
+        else:
+            self._sizes = {"own": need.own}
         self._wants_checksum = wants_checksum
 
-        def worth(buffer: RankBuffer) -> tuple[bool, bool, Key, int]:
+        def priority(buffer: RankBuffer) -> tuple[bool, bool, Key, int]:
             """The safe key comes first, then buffers being written, the newest snapshots, and those with memory."""
             is_safe = buffer.key is not None and buffer.key == verdict.safe
             is_busy = buffer.state in (BufferState.GRANTED, BufferState.FILLED)
-            return is_safe, is_busy, buffer.key or Key(-1, -1), len({*buffer.next, *buffer.allocating})
+            allocated_parts = len({*buffer.next, *buffer.allocating})
+            return is_safe, is_busy, buffer.key or Key(-1, -1), allocated_parts
 
-        usable = sorted(self.buffers, key=worth, reverse=True)[:count]
+        usable = sorted(self.buffers, key=priority, reverse=True)[:count]
         self._use_only(usable, verdict.reusable)
-        wishes = [
-            Wish(
-                size=size,
-                what=f"a buffer for the {name} part of rank {self.rank}",
-                is_urgent=place < BUFFERS_PER_RANK and buffer.state is BufferState.EMPTY,
-                on_begin=partial(buffer.allocating.add, name),
-                on_done=partial(self._allocated, buffer, name),
-            )
-            for place, buffer in enumerate(usable)
-            for name, size in self._sizes.items()
-            if name not in self._serving(buffer, buffer.next) and name not in buffer.allocating
-        ]
-        return wishes if self._has_asked else []
+        if not self._has_asked:
+            return []
+
+        requests = []
+        for index, buffer in enumerate(usable):
+            segments = self._serving(buffer, buffer.next)
+            for name, size in self._sizes.items():
+                if name in segments or name in buffer.allocating:
+                    continue
+                request = Wish(
+                    size=size,
+                    what=f"a snapshot buffer for the {name} part of rank {self.rank}",
+                    is_urgent=index < BUFFERS_PER_RANK and buffer.state is BufferState.EMPTY,
+                    on_begin=partial(buffer.allocating.add, name),
+                    on_done=partial(self._allocated, buffer, name),
+                )
+                requests.append(request)
+        return requests
 
     @property
     def is_tidy(self) -> bool:
@@ -196,7 +220,7 @@ class RankMemory:
     @property
     def has_room(self) -> bool:
         """Return whether there is memory for the keys that are kept beside the safe one."""
-        return self._reserved and sum(buffer.is_usable for buffer in self.buffers) >= BUFFERS_WITH_ANCHORS
+        return self._reserved and sum(1 for buffer in self.buffers if buffer.is_usable) >= BUFFERS_WITH_ANCHORS
 
     def free_empty(self) -> None:
         """Free the memory that holds no snapshot, since this rank has moved to another host."""
@@ -204,8 +228,12 @@ class RankMemory:
 
     def _serving(self, buffer: RankBuffer, segments: dict[str, Segment]) -> dict[str, Segment]:
         """Return those of these segments that the buffer needs, and that are large enough."""
-        sizes = self._sizes if buffer.is_usable else {}
-        return {name: each for name, each in segments.items() if name in sizes and each.capacity >= sizes[name]}
+        if not buffer.is_usable:
+            return {}
+        sizes = self._sizes
+        return {
+            name: segment for name, segment in segments.items() if name in sizes and segment.capacity >= sizes[name]
+        }
 
     def _use_only(self, usable: list[RankBuffer], reusable: Callable[[Key], bool]) -> None:
         """Free the memory that these buffers do not need, as soon as its snapshot is not needed either."""
@@ -213,17 +241,20 @@ class RankMemory:
             buffer.is_usable = buffer in usable
             for name in buffer.coming.keys() - self._serving(buffer, buffer.coming):
                 self._services.memory.give_back(buffer.coming.pop(name))
-            useless = buffer.segments.keys() - self._serving(buffer, buffer.segments)
-            if useless and (buffer.state is BufferState.EMPTY or buffer.is_free(reusable)):
+
+            unneeded = buffer.segments.keys() - self._serving(buffer, buffer.segments)
+            if unneeded and (buffer.state is BufferState.EMPTY or buffer.is_free(reusable)):
                 self.clear(buffer)
-                for name in useless:
+                for name in unneeded:
                     self._services.memory.give_back(buffer.segments.pop(name))
 
     def _allocated(self, buffer: RankBuffer, name: str, segment: Segment | None) -> None:
         buffer.allocating.discard(name)
-        if segment is not None and self.is_closed:
+        if segment is None:
+            return
+        if self.is_closed:
             self._services.memory.give_back(segment)
-        elif segment is not None:
+        else:
             buffer.coming[name] = segment
 
     def offer(self, reusable: Callable[[Key], bool], round_s: float, safe_after_s: float) -> None:
@@ -234,13 +265,17 @@ class RankMemory:
         if round_s > self._round_s:
             self._round_s = _ROUND_ROOM * round_s
             self.worker.send(messages.RoundLimit(self._round_s))
-        self._reserved = self._reserved or not any(buffer.allocating for buffer in self.buffers)
+
         if not self._reserved:
-            return
+            if any(buffer.allocating for buffer in self.buffers):
+                return
+            self._reserved = True
+
         ready = [index for index in range(len(self.buffers)) if self._send_buffer(index)]
         index = grantable(self.buffers, reusable, ready)
         if index is None:
             return
+
         buffer = self.buffers[index]
         self.clear(buffer)
         self._replace_segments(buffer, dict(buffer.sent))
@@ -256,9 +291,12 @@ class RankMemory:
         segments = self._serving(buffer, buffer.next)
         if self.worker is not None and segments != buffer.sent and buffer.state is not BufferState.GRANTED:
             buffer.sent = segments
-            shared, own = (segments[name].capacity if name in segments else 0 for name in PART_NAMES)
+            sizes = {name: segment.capacity for name, segment in segments.items()}
+            message = messages.BufferMemory(
+                buffer=index, shared_bytes=sizes.get("shared", 0), own_bytes=sizes.get("own", 0)
+            )
             fds = tuple(segments[name].fd for name in PART_NAMES if name in segments)
-            self.worker.send(messages.BufferMemory(buffer=index, shared_bytes=shared, own_bytes=own), fds)
+            self.worker.send(message, fds)
         return segments.keys() == self._sizes.keys()
 
     def _replace_segments(self, buffer: RankBuffer, segments: dict[str, Segment]) -> None:
@@ -276,7 +314,9 @@ class RankMemory:
         """Return the buffer that a message ends the grant of. Raises ValueError."""
         granted = self.granted
         if granted is None or message.number != self._number:
-            raise ValueError(f"no buffer is granted with number {message.number}")
+            raise ValueError(
+                f"the worker returned a snapshot buffer that is not granted to it (grant {message.number})"
+            )
         return granted
 
     def clear(self, buffer: RankBuffer) -> None:

@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from functools import partial
+from typing import NamedTuple
 
 from lmres.gemini import vault_events
 from lmres.gemini.memory import Segment, digest_of
@@ -19,11 +20,25 @@ from lmres.gemini.protocol.buffer_table import BufferState
 from lmres.gemini.protocol.certify import NOT_FINITE, Replayed, StateDigest
 from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart
 from lmres.gemini.protocol.limits import STEP_HASHES_BYTES
-from lmres.gemini.vault.rank_memory import RankBuffer, RankMemory, Worker
+from lmres.gemini.vault.rank_memory import RankBuffer, RankMemory, UnmatchedSnapshot, Worker
 from lmres.gemini.vault.services import Services
 
 MAX_REPLAYED = 8
 _QUICK_BYTES = 2 << 20  # hashing so much takes less time than handing it to a thread
+
+
+class _NonFiniteStep(NamedTuple):
+    key: Key
+    digest: StateDigest
+
+
+class _RestorePriority(NamedTuple):
+    """How well a buffer suits a restore. Compared field by field; the highest wins."""
+
+    has_key: bool = False
+    matching_parts: int = 0
+    allocated_parts: int = 0
+    is_empty: bool = False
 
 
 class LocalRank:
@@ -48,7 +63,7 @@ class LocalRank:
         """The last few replays."""
         self.pace = messages.Pace()
         """The worker's last message about capture intervals and the cost of protection."""
-        self._not_finite: tuple[Key, StateDigest] | None = None
+        self._not_finite: _NonFiniteStep | None = None
         self._has_recovered = False
         """Whether a snapshot was sealed after ``_not_finite``."""
         self.not_finite_step: int | None = None
@@ -67,8 +82,9 @@ class LocalRank:
 
     def adopt_step_hashes(self, fd: int) -> None:
         """Keep the step hashes that a worker brings from a vault that died. Owns the descriptor. Raises VaultError."""
-        before, self._step_hashes = self._step_hashes, Segment(STEP_HASHES_BYTES, fd=fd)
-        before.close()
+        previous = self._step_hashes
+        self._step_hashes = Segment(STEP_HASHES_BYTES, fd=fd)
+        previous.close()
 
     def seal(self, message: messages.Seal) -> None:
         """Accept a buffer that the worker has filled. Raises ValueError if the message does not fit the grant."""
@@ -76,15 +92,20 @@ class LocalRank:
         for name, segment in buffer.segments.items():
             length = getattr(message, f"{name}_length")
             if length > segment.capacity:
-                raise ValueError(f"the {name} part has {length} bytes, its buffer only {segment.capacity}")
+                raise ValueError(
+                    f"the {name} part has {length} bytes, but its snapshot buffer holds only {segment.capacity}"
+                )
         if self.memory.granted_checksum and not message.checksum:
-            raise ValueError(f"the seal of step {message.step} has no checksum, but its grant wants one")
+            raise ValueError(f"the snapshot of step {message.step} has no checksum, but the vault requested one")
+
         key = Key(message.step, self._generation)
         if key.step <= self.last_step or self.find(key) is not None:
-            self._services.log(f"rank {self.rank}: {key} was sealed twice or out of order and is dropped")
+            self._services.log(f"rank {self.rank}: dropping a duplicate or out-of-order snapshot of {key}")
             self.memory.clear(buffer)
             return
-        self.last_step, self.is_calm = key.step, message.is_calm
+
+        self.last_step = key.step
+        self.is_calm = message.is_calm
         self._has_recovered = True
         self.not_finite_step = None
         buffer.move(BufferState.FILLED, key)
@@ -99,23 +120,24 @@ class LocalRank:
         """
         if self._not_finite is None or self._has_recovered:
             self._has_recovered = False
-            entry = StateDigest(layout=message.layout, digest=NOT_FINITE, finite=False)
-            self._not_finite = Key(message.step, self._generation), entry
+            digest = StateDigest(layout=message.layout, digest=NOT_FINITE, finite=False)
+            self._not_finite = _NonFiniteStep(Key(message.step, self._generation), digest)
         if message.trains_on and self.not_finite_step is None:
             self.not_finite_step = message.step
 
     def replay(self, result: Replayed) -> None:
-        self.replayed = (*self.replayed[-MAX_REPLAYED + 1 :], result)
+        self.replayed = (*self.replayed, result)[-MAX_REPLAYED:]
 
     def withdraw(self, step: int, *, safe: Key | None) -> Copy | None:
         """Withdraw the snapshot of this step. Return it marked as not finite, or None if it was not sealed."""
         key = Key(step, self._generation)
         buffer = self.find(key)
         if buffer is None or buffer.copy is None:
-            copy = None
-        else:
-            copy = replace(buffer.copy, finite=False)
-        if buffer is not None and copy is not None and key == safe:
+            self.drop(key)
+            return None
+
+        copy = replace(buffer.copy, finite=False)
+        if key == safe:
             buffer.copy = copy  # other vaults rely on this key and may have no older one
         else:
             self.drop(key)
@@ -123,9 +145,9 @@ class LocalRank:
 
     def set_pace(self, pace: messages.Pace) -> bool:
         """Note the worker's intervals. Return whether it asks for other ones than before."""
-        before = self.pace.choice
+        previous = self.pace.choice
         self.pace = pace
-        return (before.steps, before.replay_steps) != (pace.choice.steps, pace.choice.replay_steps)
+        return (previous.steps, previous.replay_steps) != (pace.choice.steps, pace.choice.replay_steps)
 
     def force(self, step: int) -> None:
         self.forced_step = step
@@ -153,9 +175,15 @@ class LocalRank:
 
     def copies(self) -> list[Copy]:
         """Return the sealed snapshots. One whose shared part a replica has stored may have lost that part."""
-        has = self._services.contents.has
-        sealed = [buffer.copy for buffer in self.buffers if buffer.copy is not None]
-        return [copy if has(copy.shared) else replace(copy, has=("own",)) for copy in sealed]
+        snapshots = []
+        for buffer in self.buffers:
+            copy = buffer.copy
+            if copy is None:
+                continue
+            if not self._services.contents.has(copy.shared):
+                copy = replace(copy, has=("own",))
+            snapshots.append(copy)
+        return snapshots
 
     def stored(self, key: Key) -> tuple[StatePart, str] | None:
         """Return the shared part of this key and its checksum, if it is sealed in this rank's memory."""
@@ -166,36 +194,42 @@ class LocalRank:
 
     def unmatched(self) -> dict[Key, str]:
         """Return the checksums of the snapshots that wait for a replica's shared part."""
-        return {each.key: each.unmatched[0].checksum for each in self.buffers if each.key and each.unmatched}
+        return {
+            buffer.key: buffer.unmatched.seal.checksum for buffer in self.buffers if buffer.key and buffer.unmatched
+        }
 
     def match(self, key: Key, shared: StatePart) -> None:
         """Seal an unmatched snapshot with the shared part of a replica."""
         buffer = self.find(key)
         assert buffer is not None and buffer.unmatched is not None
-        (message, own), buffer.unmatched = buffer.unmatched, None
+        message, own = buffer.unmatched
+        buffer.unmatched = None
         self._seal(buffer, key, message, shared=shared, own=own)
 
     @property
     def digested(self) -> frozenset[Key]:
         """The keys for which this rank has a digest or a checksum, or will never have one that is finite."""
-        not_finite = [] if self._not_finite is None else [self._not_finite[0]]
-        return frozenset([*self.sealed_keys, *self.unmatched(), *not_finite])
+        keys = [*self.sealed_keys, *self.unmatched()]
+        if self._not_finite is not None:
+            keys.append(self._not_finite.key)
+        return frozenset(keys)
 
     def prints(self, since: Key | None, complete: Collection[Key]) -> dict[Key, StateDigest]:
         """Return the digests of shared parts from this key on. Ranks without a shared part have none.
 
         ``complete``: the keys of which no more shared parts will be sealed here.
         """
-        prints: dict[Key, StateDigest] = {}
-        if self._not_finite is not None and self._not_finite[0].origin == self._generation:
-            prints[self._not_finite[0]] = self._not_finite[1]
+        digests: dict[Key, StateDigest] = {}
+        if self._not_finite is not None and self._not_finite.key.origin == self._generation:
+            digests[self._not_finite.key] = self._not_finite.digest
+
         for buffer in self.buffers:
             copy = buffer.copy
             if buffer.unmatched and buffer.key and buffer.key in complete:
-                prints.setdefault(buffer.key, _print(buffer.unmatched[0], ""))
+                digests.setdefault(buffer.key, _print(buffer.unmatched.seal, ""))
             elif buffer.print and copy and copy.shared.length and (since is None or copy.key >= since):
-                prints[copy.key] = buffer.print
-        return prints
+                digests[copy.key] = buffer.print
+        return digests
 
     def verified(self, keys: Collection[Key]) -> None:
         """Mark the snapshots of these keys as verified by the group."""
@@ -234,19 +268,23 @@ class LocalRank:
         ``wanted``: the descriptions of the snapshot. The buffers are left to a thread until ``end_restore``.
         """
 
-        def worth(buffer: RankBuffer) -> tuple[int, int, int]:
+        def priority(buffer: RankBuffer) -> _RestorePriority:
             copy = buffer.copy
-            memory = len(buffer.next)
             if copy is None:
-                return 0, memory, 1
+                return _RestorePriority(allocated_parts=len(buffer.next), is_empty=True)
             if copy.key == key:
-                return 9, 0, 0
-            same = max((sum(copy.part(name) == part for name, part in want.parts()) for want in wanted), default=0)
-            return same, memory, 0
+                return _RestorePriority(has_key=True)
+            matching_parts = max((_count_matching_parts(copy, manifest) for manifest in wanted), default=0)
+            return _RestorePriority(matching_parts=matching_parts, allocated_parts=len(buffer.next))
 
-        best = max([buffer for buffer in self.buffers if buffer.former_writer is None] or self.buffers, key=worth)
+        candidates = [buffer for buffer in self.buffers if buffer.former_writer is None]
+        if not candidates:
+            candidates = self.buffers
+        best = max(candidates, key=priority)
+
         self.memory.replace_memory(best)
-        if worth(best)[0] == 0:
+        best_priority = priority(best)
+        if not best_priority.has_key and best_priority.matching_parts == 0:
             self.memory.clear(best)
         self.restoring = True
         return best
@@ -267,14 +305,19 @@ class LocalRank:
         self._generation = generation
         self._topology = topology
         self._history = history
-        self.replayed, self._not_finite, self.pace = (), None, messages.Pace()
+        self.replayed = ()
+        self._not_finite = None
+        self.pace = messages.Pace()
         self.forced_step = -1
         self.extra_step = 0
         self.not_finite_step = None
+
         self.memory.forget_sizes()
         if safe is None:
             self.memory.learn("")
-        self.last_step = safe.step if safe is not None else -1
+            self.last_step = -1
+        else:
+            self.last_step = safe.step
 
     def skip_before(self, step: int) -> None:
         """Keep no snapshot before this step, not even one that is being captured: the other vaults rely on that."""
@@ -282,7 +325,7 @@ class LocalRank:
 
     def reopen(self, step: int) -> None:
         """Accept a snapshot of this step, although it was skipped or has been overwritten."""
-        steps = [each.key.step for each in self.buffers if each.key and each.key.origin == self._generation]
+        steps = [buffer.key.step for buffer in self.buffers if buffer.key and buffer.key.origin == self._generation]
         self.last_step = min(self.last_step, max([step - 1, *steps]))
 
     def close(self) -> None:
@@ -292,17 +335,17 @@ class LocalRank:
     def _hash_first(self) -> None:
         buffer, _, message = self._to_hash[0]
         segments = dict(buffer.segments)
-        kept = [segment for segment in segments.values() if segment.acquire()]
+        acquired = [segment for segment in segments.values() if segment.acquire()]
 
-        def digests() -> dict[str, StatePart]:
+        def compute_digests() -> dict[str, StatePart]:
             parts = {}
             for name, segment in segments.items():
                 with segment.view(0, getattr(message, f"{name}_length")) as view:
                     parts[name] = StatePart(digest=digest_of(view), length=len(view))
             return parts
 
-        is_quick = message.shared_length + message.own_length <= _QUICK_BYTES
-        self._services.hashing.run(digests, partial(self._hashed, kept), is_quick=is_quick)
+        is_small = message.shared_length + message.own_length <= _QUICK_BYTES
+        self._services.hashing.run(compute_digests, partial(self._hashed, acquired), is_quick=is_small)
 
     def _hashed(self, kept: list[Segment], parts: dict[str, StatePart] | None, error: Exception | None) -> None:
         buffer, key, message = self._to_hash.popleft()
@@ -310,15 +353,16 @@ class LocalRank:
             self._hash_first()
         for segment in kept:
             segment.release()
+
         if parts is None or buffer.is_dropped or self.memory.is_closed:
             self.memory.clear(buffer)
             if error is not None:
-                reason = f"the digest of {key} could not be computed: {error}"
+                reason = f"dropped the snapshot of {key} because its digest could not be computed: {error}"
                 self._services.emit(vault_events.OperationFailed(rank=self.rank, reason=reason))
         elif "shared" in parts:
             self._seal(buffer, key, message, shared=parts["shared"], own=parts["own"])
         else:
-            buffer.unmatched = message, parts["own"]
+            buffer.unmatched = UnmatchedSnapshot(message, parts["own"])
         self._services.changed()
 
     def _seal(self, buffer: RankBuffer, key: Key, message: messages.Seal, *, shared: StatePart, own: StatePart) -> None:
@@ -345,6 +389,10 @@ class LocalRank:
         buffer.copy = copy
         buffer.print = digest
         buffer.places = [contents.add(copy.part(name), segment, self.rank) for name, segment in buffer.segments.items()]
+
+
+def _count_matching_parts(first: Copy, second: Copy) -> int:
+    return sum(1 for name, part in second.parts() if first.part(name) == part)
 
 
 def _print(message: messages.Seal, digest: str) -> StateDigest:

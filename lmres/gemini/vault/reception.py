@@ -16,6 +16,7 @@ import time
 from collections.abc import Callable
 from dataclasses import asdict, replace
 from functools import partial
+from typing import NamedTuple
 
 from lmres.errors import VaultError
 from lmres.gemini import vault_events
@@ -39,7 +40,14 @@ def listen(address: str, ports: Ports) -> socket.socket:
     try:
         return listen_on(address, ports)
     except OSError:
-        return listen_on("::" if ":" in address else "", ports)
+        wildcard_address = "::" if ":" in address else ""
+        return listen_on(wildcard_address, ports)
+
+
+class _WaitingWorker(NamedTuple):
+    channel: VaultChannel
+    hello: messages.WorkerHello
+    pid: int
 
 
 class Reception:
@@ -53,7 +61,7 @@ class Reception:
         self._core = core
         self._listeners: list[socket.socket] = []
         self._control = control
-        self._early: list[tuple[VaultChannel, messages.WorkerHello, int]] = []
+        self._early: list[_WaitingWorker] = []
         self._agent: VaultChannel | None = None
         self._without_agent_since_s = services.loop.attended_s
         self._vaults: dict[VaultChannel, str] = {}
@@ -91,19 +99,20 @@ class Reception:
             self._services.loop.unwatch(listener)
             listener.close()
         for sock in list(self._handshakes):
-            self._refuse(sock, "the vault process ends")
+            self._refuse(sock, "the vault is shutting down")
         for channel in list(self._vaults):
-            channel.close("the vault process ends")
+            channel.close("the vault is shutting down")
 
     def _accept(self, listener: socket.socket, _: int) -> None:
         try:
             sock, _peer = listener.accept()
         except OSError:
             return
+
         loop = self._services.loop
         if listener is not self._control:
-            hello = partial(self._greet_host, unix.peer(sock))
-            VaultChannel(loop, sock, on_message=hello, on_close=lambda _, __: None)
+            on_hello = partial(self._greet_host, unix.peer(sock))
+            VaultChannel(loop, sock, on_message=on_hello, on_close=lambda _, __: None)
         elif len(self._vaults) < MAX_VAULTS and len(self._handshakes) < MAX_HANDSHAKES:
             self._handshakes[sock] = Handshake(VAULT, self._services.secret, listens=True)
             sock.setblocking(False)
@@ -125,6 +134,7 @@ class Reception:
         except OSError as error:
             self._refuse(sock, str(error))
             return
+
         if handshake.is_done:
             del self._handshakes[sock]
             self._services.loop.unwatch(sock)
@@ -146,7 +156,7 @@ class Reception:
     def _greet_vault(self, channel: VaultChannel, message: VaultMessage) -> None:
         options = self._services.options
         if not isinstance(message, messages.VaultHello):
-            channel.refuse(f"expected a hello, received {message!r:.100}")
+            channel.refuse(f"expected a hello message, received {message!r:.100}")
         elif message.run_id != options.run_id:
             channel.refuse(f"this vault belongs to the run {options.run_id!r}, not to {message.run_id!r}")
         else:
@@ -166,75 +176,83 @@ class Reception:
             case messages.Report():
                 self._core.coordinator.receive_report(channel, message)
             case messages.WhoHas():
-                ranks = {digest: tuple(self._services.contents.ranks(digest)) for digest in message.digests}
-                channel.send(messages.Holders({digest: found for digest, found in ranks.items() if found}))
+                ranks_by_digest = {digest: tuple(self._services.contents.ranks(digest)) for digest in message.digests}
+                channel.send(messages.Holders({digest: ranks for digest, ranks in ranks_by_digest.items() if ranks}))
             case messages.WhichSnapshots():
                 copies = tuple(copy for copy in self._core.in_memory() if message.key in (None, copy.key))
                 verdict = self._core.coordinator.verdict
-                kept = tuple(sorted({*verdict.kept, *([] if verdict.safe is None else [verdict.safe])}))
-                channel.send(messages.Snapshots(copies, kept))
+                retained_keys = set(verdict.kept)
+                if verdict.safe is not None:
+                    retained_keys.add(verdict.safe)
+                channel.send(messages.Snapshots(copies, tuple(sorted(retained_keys))))
             case _:
-                channel.close(f"{type(message).__name__} was not expected")
+                channel.close(f"unexpected {type(message).__name__} message")
 
     def _vault_gone(self, channel: VaultChannel, reason: str) -> None:
-        name = self._vaults.pop(channel, "")
+        node_id = self._vaults.pop(channel, "")
         self._core.coordinator.forget(channel)
         self._core.holds.remove(channel)
-        if name:
-            self._services.log(f"vault {name} disconnected ({reason})")
+        if node_id:
+            self._services.log(f"vault {node_id} disconnected ({reason})")
 
     # -- this host
 
     def _greet_host(self, sock_peer: tuple[int, int], channel: VaultChannel, message: VaultMessage) -> None:
         pid, uid = sock_peer
         if uid != os.geteuid():
-            why = f"user {uid} may not use the vault of user {os.geteuid()}"
+            refusal = f"user {uid} may not use the vault of user {os.geteuid()}"
         elif isinstance(message, messages.WorkerHello):
-            why = self._worker(channel, message, pid)
+            refusal = self._worker(channel, message, pid)
         elif isinstance(message, messages.AgentHello):
-            why = self._welcome_agent(channel, message.options)
+            refusal = self._welcome_agent(channel, message.options)
         else:
-            why = f"expected a hello, received {type(message).__name__}"
-        if why:
-            channel.refuse(why)
+            refusal = f"expected a hello message, received {type(message).__name__}"
+        if refusal:
+            channel.refuse(refusal)
 
     def _worker(self, channel: VaultChannel, message: messages.WorkerHello, pid: int) -> str:
         rank = message.rank
         generation = message.generation
         run_id = self._services.options.run_id
         core = self._core
-        assignment = self._core.assignment
+        assignment = core.assignment
+
         if message.run_id and message.run_id != run_id:
             return f"this vault belongs to the run {run_id!r}, not to {message.run_id!r}"
         if generation < core.generation:
-            return f"the vault is in generation {core.generation}, but the worker of rank {rank} in {generation}"
+            return (
+                f"the vault is in generation {core.generation}, but the worker of rank {rank} is still in"
+                f" generation {generation}"
+            )
         if assignment is None or assignment.generation < generation:
-            self._early = [(other, heard, by) for other, heard, by in self._early if not other.closed]
-            self._early.append((channel, message, pid))
+            self._early = [worker for worker in self._early if not worker.channel.closed]
+            self._early.append(_WaitingWorker(channel, message, pid))
             return ""
         if rank not in assignment.ranks:
             return f"rank {rank} is not assigned to this vault in generation {generation}"
-        found = core.ranks[rank]
-        if found.worker is not None:
-            found.worker.close("another worker of this rank connected")
+
+        local_rank = core.ranks[rank]
+        if local_rank.worker is not None:
+            local_rank.worker.close("another worker of this rank connected")
         try:
             if channel.fds:
-                found.adopt_step_hashes(channel.fds.pop())
+                local_rank.adopt_step_hashes(channel.fds.pop())
         except VaultError as error:
             return str(error)
-        WorkerLink(self._services, core, channel, found, pid=pid)
+        WorkerLink(self._services, core, channel, local_rank, pid=pid)
         return ""
 
     def _welcome_agent(self, channel: VaultChannel, wanted: VaultOptions) -> str:
         options = self._services.options
         if (wanted.run_id, wanted.node_id, wanted.address) != (options.run_id, options.node_id, options.address):
-            return f"this vault belongs to the run {options.run_id!r}, {options.node_id} at {options.address}"
+            return f"this vault belongs to the run {options.run_id!r}, node {options.node_id} at {options.address}"
+
         self._services.options = wanted
         if self._agent is not None:
             self._agent.close("another agent connected")
         self._agent = channel
         channel.switch_handlers(on_message=self._handle_agent, on_close=self._agent_gone)
-        port = self._control.getsockname()[1]
+        _host, port, *_ = self._control.getsockname()
         channel.send(messages.AgentWelcome(pid=os.getpid(), address=wanted.address, port=port))
         return ""
 
@@ -259,10 +277,7 @@ class Reception:
         match order:
             case messages.Assign():
                 core.assign(order.assignment)
-                early, self._early = self._early, []
-                for channel, hello, pid in early:
-                    if not channel.closed:
-                        self._greet_host((pid, os.geteuid()), channel, hello)
+                self._admit_waiting_workers()
             case messages.Load():
                 core.prepare(order.prepare)
             case messages.SaveSnapshots():
@@ -283,6 +298,13 @@ class Reception:
                 core.freeze(answer, lists_all=order.lists_all)
                 return
         answer(result)
+
+    def _admit_waiting_workers(self) -> None:
+        waiting = self._early
+        self._early = []
+        for channel, hello, pid in waiting:
+            if not channel.closed:
+                self._greet_host((pid, os.geteuid()), channel, hello)
 
     def _agent_gone(self, channel: VaultChannel, reason: str) -> None:
         if channel is self._agent:

@@ -65,14 +65,16 @@ class Restoration:
     """Gets each rank with the loaded snapshot, or with the reason it failed."""
 
     def __post_init__(self) -> None:
-        self.ranks = ranks = list(dict.fromkeys([*self.donors.values(), *self.backups]))
-        self.prepare = prepare = replace(self.prepare, ranks=tuple(rank.rank for rank in ranks))
-        self._sources = PartSources(self.services, prepare, [c for rank in ranks for c in rank.copies()], self.listed)
+        self.ranks = list(dict.fromkeys([*self.donors.values(), *self.backups]))
+        self.prepare = replace(self.prepare, ranks=tuple(rank.rank for rank in self.ranks))
+        local_snapshots = [copy for rank in self.ranks for copy in rank.copies()]
+        self._sources = PartSources(self.services, self.prepare, local_snapshots, self.listed)
         self._loads: dict[int, _Pending | Fetched | _Failed] = {}  # by rank
-        self._with_memory = {rank.rank for rank in self.donors.values() if rank.has_shared_memory_for(prepare.key)}
+        self._with_memory = {rank.rank for rank in self.donors.values() if rank.has_shared_memory_for(self.prepare.key)}
         self._is_cancelled = False
-        if not prepare.on_demand:
-            for rank in sorted(ranks, key=lambda rank: rank.rank not in self._with_memory):
+
+        if not self.prepare.on_demand:
+            for rank in sorted(self.ranks, key=lambda rank: rank.rank not in self._with_memory):
                 self._load(rank)
 
     def cancel(self) -> None:
@@ -92,7 +94,7 @@ class Restoration:
     def answer(self, rank: LocalRank) -> tuple[messages.VaultMessage, tuple[int, ...]] | None:
         """Return the answer for a worker of this rank, or None while it is not known."""
         donor = self.donors.get(rank, rank)
-        old = self.prepare.old
+        old_group = self.prepare.old
         result = self._loads.get(donor.rank)
         if result is None or isinstance(result, _Pending):
             return None
@@ -100,6 +102,7 @@ class Restoration:
             return result, ()
         if result.shared.is_closed:
             return messages.ClientRefused(f"the shared part of {self.prepare.key} is no longer in this vault"), ()
+
         copy = result.copy
         message = messages.SnapshotFound(
             key=copy.key,
@@ -107,24 +110,25 @@ class Restoration:
             shared_length=copy.shared.length,
             own_length=copy.own.length,
             fetch_ms=result.fetch_ms,
-            old=old,
-            options=None if old is None else self.services.options,
+            old=old_group,
+            options=None if old_group is None else self.services.options,
         )
         return message, (result.shared.fd, result.own.fd)
 
     def send_own_part(self, rank: LocalRank) -> None:
         """Send the waiting worker a copy of the own part, with which it can run its set-up meanwhile."""
 
-        def send(found: tuple[Copy, Segment] | None, _: Exception | None) -> None:  # the load reports what is wrong
-            if found is not None:
-                copy, own = found
+        def send(result: tuple[Copy, Segment] | None, _: Exception | None) -> None:  # the load reports what is wrong
+            if result is not None:
+                copy, segment = result
                 if rank.worker is not None and rank.worker.awaits and not self._is_cancelled:
                     size = copy.shared.length + copy.own.length
-                    rank.worker.send(messages.OwnPartFound(copy.key, size, copy.own.length), (own.fd,))
-                own.close()
+                    rank.worker.send(messages.OwnPartFound(copy.key, size, copy.own.length), (segment.fd,))
+                segment.close()
 
         if self.prepare.old is None:
-            self.services.restoring_own.run(Fetch(self.services, rank, self._sources, RankBuffer()).own_part, send)
+            fetch = Fetch(self.services, rank, self._sources, RankBuffer())
+            self.services.restoring_own.run(fetch.own_part, send)
 
     def _is_pending(self, number: int) -> bool:
         return isinstance(self._loads.get(number), _Pending)
@@ -158,13 +162,18 @@ class Restoration:
         if rank.memory.is_closed:
             self._loads[rank.rank] = messages.ClientRefused(f"{self.prepare.key} is no longer in this vault")
             return
-        waits = rank.rank not in self._with_memory and any(map(self._is_pending, self._with_memory))
-        waits = waits or (rank in self.backups and any(map(self.running, self.donors)))
-        if rank.busy or rank.restoring or waits or self.is_held():
+
+        if rank.busy or rank.restoring or self._waits_for_other_ranks(rank) or self.is_held():
             self.services.loop.after(_POLL_S, partial(self._when_idle, rank, load))
             return
+
         load.fetch = Fetch(self.services, rank, self._sources)
         self.services.restoring.run(load.fetch.run, partial(self._finish, rank, load, load.fetch.buffer))
+
+    def _waits_for_other_ranks(self, rank: LocalRank) -> bool:
+        if rank.rank not in self._with_memory and any(map(self._is_pending, self._with_memory)):
+            return True
+        return rank in self.backups and any(map(self.running, self.donors))
 
     def _finish(
         self, rank: LocalRank, load: _Pending, buffer: RankBuffer, fetched: Fetched | None, error: Exception | None
@@ -177,26 +186,36 @@ class Restoration:
             if fetched is None or fetched.moved or not had_key:
                 rank.memory.clear(buffer)  # else it was only checked, and the next restore may need it
             return
+
         if fetched is not None:
             rank.put(buffer, fetched.copy)
             self._loads[rank.rank] = fetched
             self.done(rank, fetched, "")
             return
+
         lacks_memory = isinstance(error, MemoryRefused)
         if not (lacks_memory and had_key):
             rank.memory.clear(buffer)
         loop = self.services.loop
         if lacks_memory and rank not in self.backups:
-            load.memory_until_s = load.memory_until_s or loop.attended_s + MEMORY_S
+            if load.memory_until_s is None:
+                load.memory_until_s = loop.attended_s + MEMORY_S
             if loop.attended_s < load.memory_until_s:
                 self.make_room()
                 loop.after(_MEMORY_POLL_S, partial(self._when_idle, rank, load))
                 return
+
+        self._record_failure(rank, error)
+
+    def _record_failure(self, rank: LocalRank, error: Exception | None) -> None:
         if isinstance(error, VaultError):
-            why = str(error)
+            reason = f"{self.prepare.key}: {error}"
         else:
-            why = f"rank {rank.rank} could not be restored: {error!r}"
-        why = f"{self.prepare.key}: {why}"
-        may_pass = isinstance(error, VaultError) and not isinstance(error, StateError)
-        self._loads[rank.rank] = messages.ClientRefused(why) if may_pass else messages.SnapshotNotFound(why)
-        self.done(rank, None, why)
+            reason = f"{self.prepare.key}: rank {rank.rank} could not be restored: {error!r}"
+
+        is_transient = isinstance(error, VaultError) and not isinstance(error, StateError)
+        if is_transient:
+            self._loads[rank.rank] = messages.ClientRefused(reason)
+        else:
+            self._loads[rank.rank] = messages.SnapshotNotFound(reason)
+        self.done(rank, None, reason)

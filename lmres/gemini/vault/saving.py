@@ -28,7 +28,7 @@ from lmres.gemini.protocol.limits import write_limit_s
 from lmres.gemini.protocol.messages import Rescue, SaveSnapshots, SetAside
 from lmres.gemini.protocol.restore import Stock, differing
 from lmres.gemini.vault.listing import KnownFiles
-from lmres.gemini.vault.replication.announcer import CopyAnnouncer
+from lmres.gemini.vault.replication.announcer import CopyAnnouncer, ReplicationState
 from lmres.gemini.vault.services import Services
 from lmres.gemini.wire.loop import Threads
 
@@ -61,32 +61,39 @@ class Saver:
         ranks = frozenset(order.ranks)
         if self._last_save == (key, ranks, order.is_finished):
             return
+
         self._last_save = key, ranks, order.is_finished
         self.end_rescue()
         directory = self.services.options.durable_directory
-        wanted = ranks - self.files.ranks(key)
-        limit_s = SEAL_S + self.round_s()
+        unsaved_ranks = ranks - self.files.ranks(key)
+        timeout_s = SEAL_S + self.round_s()
 
         def report(problem: str) -> None:
             if problem:
                 self.services.log(f"{key} could not be saved: {problem}")
             self.services.emit(vault_events.SaveFinished(step=key.step, origin=key.origin, problem=problem))
 
-        def missing() -> list[int]:
-            return sorted(wanted - {copy.rank for copy in self.copies() if copy.key == key})
+        def missing_ranks() -> list[int]:
+            return sorted(unsaved_ranks - {copy.rank for copy in self.copies() if copy.key == key})
 
         def is_ready() -> bool:
-            return not missing() and (directory is not None or all(self.announcer.verdict(r, key) for r in wanted))
+            if missing_ranks():
+                return False
+            if directory is not None:
+                return True
+            return all(self.announcer.verdict(rank, key) is ReplicationState.COMPLETE for rank in unsaved_ranks)
 
-        def begin() -> None:
-            if missing():
-                report(f"this vault has no snapshot of {key} for rank {', '.join(map(str, missing()))}")
+        def start() -> None:
+            if missing_ranks():
+                report(f"this vault has no snapshot of {key} for rank {', '.join(map(str, missing_ranks()))}")
             elif directory is not None:
                 self._write(order, [directory], lambda _, problem: report(problem))
+            elif is_ready():
+                report("")
             else:
-                report("" if is_ready() else f"no other host holds a copy of {key} after {limit_s:.0f} s")
+                report(f"no other host holds a copy of {key} after {timeout_s:.0f} s")
 
-        self.services.loop.when(is_ready, begin, limit_s)
+        self.services.loop.when(is_ready, start, timeout_s)
 
     def set_aside(self, order: SetAside) -> None:
         """Start to write a state that the run goes on without."""
@@ -109,24 +116,38 @@ class Saver:
     def rescue(self, order: Rescue, verdict: GroupVerdict, local: Collection[int]) -> None:
         """Start to write the safe key and those that may be safe elsewhere: the ``local`` ranks, then the copies."""
         self.end_rescue()
-        stock = Stock()
-        orders = []
-        within_s = write_limit_s(self.services.memory.held)
-        new = partial(SetAside, directories=(order.directory,), for_good=False, within_s=within_s, is_rescue=True)
+        timeout_s = write_limit_s(self.services.memory.held)
+        index = Stock()
         for copy in self.copies():
-            stock.copies.setdefault(copy.key, []).append(copy)
-        for key, copies in sorted(stock.copies.items()):
+            index.copies.setdefault(copy.key, []).append(copy)
+
+        commands = []
+        for key, copies in sorted(index.copies.items()):
             is_newer = verdict.safe is None or key > verdict.safe
-            is_open = is_newer and not verdict.is_aborted(key) and not differing(stock, key, copies[0].topology)
+            may_be_safe = is_newer and not verdict.is_aborted(key) and not differing(index, key, copies[0].topology)
             ranks = {copy.rank for copy in copies}
-            if key != verdict.safe and not (is_open and ranks.issuperset(local)):
+            if key != verdict.safe and not (may_be_safe and ranks.issuperset(local)):
                 continue
+
             sharing = sharing_ranks({copy.rank: copy.shared for copy in copies})
-            is_abandoned = any(doubt.covers(key) for doubt in order.doubts)
-            of_key = partial(new, key, sharing=tuple(sharing), shared_by=named_writers(sharing))
-            for some in filter(None, (ranks.intersection(local), ranks.difference(local))):
-                orders.append(of_key(ranks=tuple(sorted(some)), is_abandoned=is_abandoned))
-        self._rescue_next(orders)
+            writers = named_writers(sharing)
+            is_abandoned = any(step_range.covers(key) for step_range in order.doubts)
+            for rank_group in (ranks.intersection(local), ranks.difference(local)):
+                if not rank_group:
+                    continue
+                set_aside = SetAside(
+                    key=key,
+                    ranks=tuple(sorted(rank_group)),
+                    sharing=tuple(sharing),
+                    shared_by=writers,
+                    directories=(order.directory,),
+                    for_good=False,
+                    within_s=timeout_s,
+                    is_abandoned=is_abandoned,
+                    is_rescue=True,
+                )
+                commands.append(set_aside)
+        self._rescue_next(commands)
 
     def _rescue_next(self, orders: list[SetAside]) -> None:
         self._rescues = orders
@@ -135,11 +156,14 @@ class Saver:
 
     def end_rescue(self) -> None:
         """Give up a rescue because the run goes on. Its restore and its captures would wait for the write."""
-        current = self._rescues[:1]
+        if not self._rescues:
+            return
+        current = self._rescues[0]
         self._rescues = []
-        for write in [write for write in self._writes if write.order in current]:
-            write.cancel(waits=False)
-            self._writes.remove(write)
+        for write in list(self._writes):
+            if write.order == current:
+                write.cancel(waits=False)
+                self._writes.remove(write)
 
     def close(self) -> None:
         """Stop writing and remove incomplete files."""
@@ -149,12 +173,12 @@ class Saver:
     def _write(
         self, order: SaveSnapshots | SetAside, directories: Sequence[str], report: Callable[[str, str], None]
     ) -> None:
-        def ended(directory: str, problem: str) -> None:
+        def on_end(directory: str, problem: str) -> None:
             self._writes.remove(write)
             report(directory, problem)
 
         copies = [copy for copy in self.copies() if copy.key == order.key]
-        write = _OrderedWrite(self.services, self.files, order, directories, copies, ended)
+        write = _OrderedWrite(self.services, self.files, order, directories, copies, on_end)
         self._writes.append(write)
 
 
@@ -173,10 +197,11 @@ class _OrderedWrite:
         self._in_files = self.files.ranks(self.order.key)
         self._memory = ExitStack()
         self._snapshots: dict[int, SnapshotToWrite] = {}
-        self._lacking = dict.fromkeys(self.order.ranks, "this vault does not have it")
+        self._lacking = dict.fromkeys(self.order.ranks, "this vault does not have its snapshot")
         self._problems: list[str] = []  # one for each directory that was given up
         self._running: dict[WriteJob, Threads] = {}
         self._current: WriteJob | None = None  # None when the order has ended
+
         for copy in self.copies:
             for sharing in ((), self.order.sharing):  # with its shared part, if that is here
                 if copy.rank in self._lacking:
@@ -187,66 +212,94 @@ class _OrderedWrite:
         self._current = None
         for job in self._running:
             job.cancel()
-        for threads in self._running.values() if waits else ():
-            threads.join(1.0)
+        if waits:
+            for threads in self._running.values():
+                threads.join(1.0)
 
     def _keep_open(self, copy: Copy) -> None:
         """Keep the memory of a snapshot open until all jobs have ended, or note which part is gone."""
         fds = {}
         for name in copy.has:
-            place = self._memory.enter_context(self.services.contents.reading(copy.part(name).digest))
-            if place is None:
+            location = self._memory.enter_context(self.services.contents.reading(copy.part(name).digest))
+            if location is None:
                 self._lacking[copy.rank] = f"its {name} part is no longer in this vault"
                 return
-            fds[name] = place.segment.fd
+            fds[name] = location.segment.fd
         self._snapshots[copy.rank] = SnapshotToWrite(copy, fds)
         del self._lacking[copy.rank]
 
     def _try_next(self) -> None:
-        order = self.order
+        command = self.order
         options = self.services.options
         loop = self.services.loop
         directory = self.directories[len(self._problems)]
-        is_own = directory == options.durable_directory
-        there = self._in_files if is_own else frozenset[int]()
-        if isinstance(order, SetAside):
-            # An abandoned state is marked first: the run may end at any time, and neither continue nor remove it.
-            before = (layout.BANNED, layout.SET_ASIDE) if order.is_abandoned and is_own else ()
-            after = (layout.SET_ASIDE,) if order.for_good and (self._snapshots or there) else ()
-            rescued = (layout.RESCUED,) if order.is_rescue and not there else ()
-            reason = WriteReason(skips_written=order.is_rescue, marks_before=(*before, *rescued), marks_after=after)
-        else:
-            reason = FINISH if order.is_finished else STOP
-        snapshots = self._to_write(there)
-        known = self.copies[0] if self.copies else self.files.listed.get(order.key)
-        job = self._current = WriteJob(
-            *(reason, directory, options.run_id, order.key, snapshots),
+        is_run_directory = directory == options.durable_directory
+        written_ranks = self._in_files if is_run_directory else frozenset[int]()
+
+        reason = self._write_reason(is_run_directory=is_run_directory, has_files=bool(written_ranks))
+        snapshots = self._to_write(written_ranks)
+        manifest = self.copies[0] if self.copies else self.files.listed.get(command.key)
+        job = WriteJob(
+            reason,
+            directory,
+            options.run_id,
+            command.key,
+            snapshots,
             retention=options.retention,
-            known=known,
+            known=manifest,
             skipped=self.files.skipped,
         )
-        lacking = [f"rank {rank} is not written: {why}" for rank, why in self._lacking.items() if rank not in there]
+        self._current = job
+
+        problems = [
+            f"rank {rank} was not written: {cause}"
+            for rank, cause in self._lacking.items()
+            if rank not in written_ranks
+        ]
         self._running[job] = Threads(loop, "save", 1)
-        self._running[job].run(job.run, partial(self._job_ended, job, directory, "; ".join(lacking)))
-        if isinstance(order, SetAside):
-            late = f"writing to {directory} did not end within {order.within_s:.0f} s"
-            loop.after(order.within_s, partial(self._give_up, job, late))
+        self._running[job].run(job.run, partial(self._job_ended, job, directory, "; ".join(problems)))
+        if isinstance(command, SetAside):
+            timeout_message = f"writing to {directory} did not finish within {command.within_s:.0f} s"
+            loop.after(command.within_s, partial(self._give_up, job, timeout_message))
+
+    def _write_reason(self, *, is_run_directory: bool, has_files: bool) -> WriteReason:
+        command = self.order
+        if not isinstance(command, SetAside):
+            return FINISH if command.is_finished else STOP
+
+        marks_before: list[str] = []
+        marks_after: list[str] = []
+        # An abandoned state is marked first: the run may end at any time, and neither continue nor remove it.
+        if command.is_abandoned and is_run_directory:
+            marks_before += [layout.BANNED, layout.SET_ASIDE]
+        if command.is_rescue and not has_files:
+            marks_before.append(layout.RESCUED)
+        if command.for_good and (self._snapshots or has_files):
+            marks_after.append(layout.SET_ASIDE)
+        return WriteReason(
+            skips_written=command.is_rescue, marks_before=tuple(marks_before), marks_after=tuple(marks_after)
+        )
 
     def _to_write(self, there: Collection[int]) -> list[SnapshotToWrite]:
         """Return the snapshots for the next directory, without the shared parts that another rank brings there."""
         sharing: Collection[int] = self.order.sharing
         writers = writers_by_rank(self.order.sharing, self.order.shared_by)
         if self._problems:
-            here = {rank: each.copy.shared for rank, each in self._snapshots.items() if "shared" in each.fds}
-            sharing = sharing_ranks(here)
+            shared_parts = {
+                rank: snapshot.copy.shared for rank, snapshot in self._snapshots.items() if "shared" in snapshot.fds
+            }
+            sharing = sharing_ranks(shared_parts)
             writers = sharing
-        return [
-            SnapshotToWrite(
-                each.copy.for_files(sharing) if "shared" in each.fds else each.copy, each.fds, writers.get(rank)
-            )
-            for rank, each in sorted(self._snapshots.items())
-            if rank not in there
-        ]
+
+        snapshots = []
+        for rank, snapshot in sorted(self._snapshots.items()):
+            if rank in there:
+                continue
+            copy = snapshot.copy
+            if "shared" in snapshot.fds:
+                copy = copy.for_files(sharing)
+            snapshots.append(SnapshotToWrite(copy, snapshot.fds, writers.get(rank)))
+        return snapshots
 
     def _job_ended(self, job: WriteJob, directory: str, lacking: str, _: None, error: Exception | None) -> None:
         del self._running[job]
@@ -262,6 +315,7 @@ class _OrderedWrite:
         """Go on to the next directory, after an error or when the time is over. Only the first of the two counts."""
         if job is not self._current:
             return
+
         job.cancel()
         self._problems.append(problem)
         if len(self._problems) < len(self.directories):

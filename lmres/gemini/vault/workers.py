@@ -15,6 +15,7 @@ from lmres.gemini.protocol.inventory import Key
 from lmres.gemini.protocol.messages import VaultMessage
 from lmres.gemini.vault.core import VaultCore
 from lmres.gemini.vault.ranks import LocalRank
+from lmres.gemini.vault.replication.announcer import ReplicationState
 from lmres.gemini.vault.services import Services
 from lmres.gemini.wire.channel import VaultChannel
 from lmres.system import linux
@@ -32,10 +33,11 @@ class WorkerLink:
         self._rank = rank
         self._pid = pid
         self.awaits = False
-        self._pidfd = -1
+        self._pidfd: int | None = None
         with contextlib.suppress(OSError):  # on an old kernel only the socket shows it
             self._pidfd = linux.pidfd_open(pid)
             services.loop.watch(self._pidfd, self._died)
+
         channel.switch_handlers(on_message=self._receive, on_close=self._closed)
         rank.attach(self, core.generation)
         self.send(messages.Schedule(core.coordinator.verdict.steps))
@@ -59,7 +61,6 @@ class WorkerLink:
         """Return whether the message may have changed what the vault reports or grants. Raises ValueError."""
         core = self._core
         rank = self._rank
-        when = self._services.loop.when
         match message:
             case messages.Seal():
                 rank.seal(message)
@@ -73,18 +74,18 @@ class WorkerLink:
             case messages.Missed():
                 rank.missed(message)
             case messages.Withdraw():
-                if (copy := rank.withdraw(message.step, safe=core.coordinator.safe)) is not None:
+                copy = rank.withdraw(message.step, safe=core.coordinator.safe)
+                if copy is not None:
                     core.announcer.withdrawn(copy)
-                    self._services.log(f"rank {rank.rank}: the snapshot of step {message.step} was withdrawn")
+                    self._services.log(
+                        f"rank {rank.rank}: the snapshot of step {message.step} was withdrawn by the worker as unusable"
+                    )
             case messages.Force():
-                rank.force(message.step)
-                step = message.step
-                answer = partial(self._answer_force, message.step)
-                when(lambda: core.coordinator.verdict.accepted_step >= step or rank.worker is not self, answer)
+                self._force(message.step)
             case messages.Pace():
                 return rank.set_pace(message)
             case messages.Reserve():
-                when(lambda: not core.is_restoring(rank), partial(self._reserve, message))
+                self._services.loop.when(lambda: not core.is_restoring(rank), partial(self._reserve, message))
             case messages.Flush():
                 self._flush(Key(message.step, core.generation))
             case messages.Overdue():
@@ -97,17 +98,17 @@ class WorkerLink:
                 if self.awaits and message.own_first:
                     core.send_own_part(rank)
             case _:
-                self._channel.close(f"{type(message).__name__} was not expected")
+                self._channel.close(f"unexpected {type(message).__name__} message")
         return not isinstance(message, messages.Reserve | messages.Flush | messages.Overdue | messages.Await)
 
     def _reserve(self, message: messages.Reserve) -> None:
         if self._rank.worker is self:
             self._rank.memory.reserve(message)
             if self._core.has_restored:
-                restored = message.shared_bytes + message.own_bytes
+                restored_bytes = message.shared_bytes + message.own_bytes
             else:
-                restored = 0
-            self._services.worker_processes[self._pid] = restored
+                restored_bytes = 0
+            self._services.worker_processes[self._pid] = restored_bytes
             self._core.allocator.needs_changed(measure=True)
             self._core.changed()
 
@@ -119,35 +120,51 @@ class WorkerLink:
         """
         core = self._core
         rank = self._rank
-        when = self._services.loop.when
-        answer = partial(when, lambda: not rank.busy, partial(self.send, messages.Flushed(key.step)))
-        when(lambda: core.announcer.verdict(rank.rank, key) is not False, answer, core.round_s())
+        loop = self._services.loop
+
+        def is_replication_over() -> bool:
+            return core.announcer.verdict(rank.rank, key) is not ReplicationState.PENDING
+
+        def reply_after_hashing() -> None:
+            loop.when(lambda: not rank.busy, partial(self.send, messages.Flushed(key.step)))
+
+        loop.when(is_replication_over, reply_after_hashing, core.round_s())
+
+    def _force(self, step: int) -> None:
+        def is_accepted_or_detached() -> bool:
+            return self._core.coordinator.verdict.accepted_step >= step or self._rank.worker is not self
+
+        self._rank.force(step)
+        self._services.loop.when(is_accepted_or_detached, partial(self._answer_force, step))
 
     def _answer_force(self, step: int) -> None:
         core = self._core
         rank = self._rank
-        verdict = self._core.coordinator.verdict
+        verdict = core.coordinator.verdict
         if rank.worker is not self:
             return
+
         is_safe = verdict.safe is not None and verdict.safe.step == step  # also a restored one
         buffer = rank.find(Key(step, core.generation))
         is_sealed = is_safe or (buffer is not None and not buffer.is_dropped)
         self.send(messages.ForceAccepted(step=step, is_sealed=is_sealed))
+
         if verdict.safe is not None:
             core.progress.report_forced(verdict.safe, core.ranks.values())
         if not is_sealed and rank.memory.granted is None:
             self._services.loop.call(core.holds.give_way)
 
     def _died(self, _: int) -> None:
+        assert self._pidfd is not None
         self._services.loop.unwatch(self._pidfd)
         os.close(self._pidfd)
-        self._pidfd = -1
-        self._channel.read_and_close(f"its process {self._pid} ended")
+        self._pidfd = None
+        self._channel.read_and_close(f"process {self._pid} exited")
         self._rank.memory.died(self)
 
     def _closed(self, _: VaultChannel, reason: str) -> None:
         if self._rank.worker is self:
             self._services.worker_processes.pop(self._pid, None)
-            self._rank.memory.detach(dead=self._pidfd < 0)
+            self._rank.memory.detach(dead=self._pidfd is None)
             self._services.log(f"rank {self._rank.rank}: worker {self._pid} disconnected ({reason})")
             self._core.changed()

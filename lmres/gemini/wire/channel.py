@@ -46,10 +46,10 @@ class MessageReader:
 
         Raises RecordError or OSError.
         """
-        while (found := self.next()) is None:
+        while (received := self.next()) is None:
             if not self.receive():
                 return None
-        return found
+        return received
 
     def receive(self) -> bool:
         """Read what has arrived. Return False if the other end has closed the connection. Raises OSError."""
@@ -63,11 +63,12 @@ class MessageReader:
         body = self._frames.next()
         if body is None:
             return None
-        fds = body.pop(0)
+
+        fd_count = body.pop(0)
         message = decode(body)
-        if fds > len(self._fds):
-            raise RecordError(f"announced {fds} descriptors, but {len(self._fds)} have arrived")
-        return message, [self._fds.popleft() for _ in range(fds)]
+        if fd_count > len(self._fds):
+            raise RecordError(f"expected {fd_count} file descriptors with the message, received {len(self._fds)}")
+        return message, [self._fds.popleft() for _ in range(fd_count)]
 
     def close(self) -> None:
         close_all(self._fds)
@@ -111,11 +112,12 @@ class VaultChannel:
         """Send a message as soon as the other end reads. The caller still owns the descriptors and may close them."""
         if self.closed or not self._is_heard:
             return
+
         data = pack(message, len(fds))
         self._unsent.append((memoryview(data), [os.dup(fd) for fd in fds]))
         self._unsent_bytes += len(data)
         if self._unsent_bytes > _MAX_UNSENT_BYTES:
-            self.close(f"the other end has left {self._unsent_bytes} bytes unread")
+            self.close(f"the other end stopped reading ({self._unsent_bytes} bytes unread)")
         elif len(self._unsent) == 1:
             self._flush()
 
@@ -171,14 +173,18 @@ class VaultChannel:
             except OSError as error:
                 self.close(f"{error.strerror or error}")
                 return
+
             close_all(fds)
             self._unsent_bytes -= sent
             if sent < len(data):
                 self._unsent[0] = (data[sent:], [])
             else:
                 self._unsent.popleft()
-        writing = selectors.EVENT_WRITE if self._unsent else 0
-        self.loop.watch(self.sock, self._ready, selectors.EVENT_READ | writing)
+
+        events = selectors.EVENT_READ
+        if self._unsent:
+            events |= selectors.EVENT_WRITE
+        self.loop.watch(self.sock, self._ready, events)
 
     def _read(self) -> bool:
         """Handle the messages that have arrived. Return False if there was nothing to read."""
@@ -191,9 +197,13 @@ class VaultChannel:
             return False
         if not is_open:
             self.close("the other end closed the connection")
+
         try:
-            while not self.closed and (found := self._reader.next()) is not None:
-                message, fds = found
+            while not self.closed:
+                received = self._reader.next()
+                if received is None:
+                    break
+                message, fds = received
                 if fds:
                     close_all(self.fds)
                     self.fds = fds

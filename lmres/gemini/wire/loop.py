@@ -20,7 +20,7 @@ from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 T = TypeVar("T")
 _MAX_WAIT_S = 1.0
@@ -30,13 +30,19 @@ LOW_PRIORITY_NICE = 5
 """On a busy processor such a thread gets about a third of the time of a normal one."""
 
 
+class _Timer(NamedTuple):
+    due_s: float
+    sequence_number: int
+    callback: Callable[[], None]
+
+
 class EventLoop:
     """An event loop for one thread. ``problem`` gets the exceptions of callbacks, which must not end the vault."""
 
     def __init__(self, problem: Callable[[BaseException], None]) -> None:
         self._problem = problem
         self._selector = selectors.DefaultSelector()
-        self._timers: list[tuple[float, int, Callable[[], None]]] = []
+        self._timers: list[_Timer] = []
         self._numbers = itertools.count()
         self._calls: deque[Callable[[], None]] = deque()
         self._conditions: list[Callable[[], None]] = []
@@ -58,11 +64,12 @@ class EventLoop:
             self._selector.unregister(fd)
 
     def after(self, delay_s: float, call: Callable[[], None]) -> None:
-        heapq.heappush(self._timers, (time.monotonic() + delay_s, next(self._numbers), call))
+        heapq.heappush(self._timers, _Timer(time.monotonic() + delay_s, next(self._numbers), call))
 
     def at_tick(self, call: Callable[[], None]) -> None:
         """Call it at the clock's next full second. Waking the loop costs more than most calls, so they share that."""
-        heapq.heappush(self._timers, (math.floor(time.monotonic()) + 1, next(self._numbers), call))
+        next_second_s = math.floor(time.monotonic()) + 1
+        heapq.heappush(self._timers, _Timer(next_second_s, next(self._numbers), call))
 
     def call(self, call: Callable[[], None]) -> None:
         """Run ``call`` in the loop soon. This is the only method for other threads."""
@@ -72,10 +79,10 @@ class EventLoop:
 
     def when(self, condition: Callable[[], bool], call: Callable[[], None], limit_s: float = math.inf) -> None:
         """Call ``call`` as soon as the condition holds, or after ``limit_s``. Each round of the loop checks that."""
-        end_s = time.monotonic() + limit_s
+        deadline_s = time.monotonic() + limit_s
 
         def check() -> None:
-            if condition() or time.monotonic() >= end_s:
+            if condition() or time.monotonic() >= deadline_s:
                 call()
             else:
                 self._conditions.append(check)
@@ -91,17 +98,20 @@ class EventLoop:
         while self._running:
             wait_s = _POLL_S if self._conditions else _MAX_WAIT_S
             if self._timers:
-                wait_s = min(wait_s, self._timers[0][0] - time.monotonic())
-            ready = self._selector.select(0.0 if self._calls else max(0.0, wait_s))
+                wait_s = max(0.0, min(wait_s, self._timers[0].due_s - time.monotonic()))
+            ready = self._selector.select(0.0 if self._calls else wait_s)
+
             now_s = time.monotonic()
-            self.attended_s += min(now_s - last_s, max(0.0, wait_s) + _LATE_S)
+            self.attended_s += min(now_s - last_s, wait_s + _LATE_S)
             last_s = now_s
+
             for key, events in ready:
                 self._run(partial(key.data, events))
-            while self._timers and self._timers[0][0] <= now_s:
-                self._run(heapq.heappop(self._timers)[2])
+            while self._timers and self._timers[0].due_s <= now_s:
+                self._run(heapq.heappop(self._timers).callback)
             for _ in range(len(self._calls)):
                 self._run(self._calls.popleft())
+
             conditions, self._conditions = self._conditions, []
             for check in conditions:
                 self._run(check)
@@ -130,21 +140,24 @@ class Threads:
         """Run ``job`` in a thread, or here if it ``is_quick``. Then call ``done`` in the loop, with the result or the
         exception."""
 
-        def finished(future: Future[T]) -> None:
+        def on_finished(future: Future[T]) -> None:
             self._jobs.discard(future)
             if not future.cancelled():
                 error = future.exception()
                 result = future.result() if error is None else None
                 self._loop.call(lambda: done(result, error))  # type: ignore[arg-type]
 
-        future: Future[T] = Future() if is_quick else self._pool.submit(job)
+        future: Future[T]
         if is_quick:
+            future = Future()
             try:
                 future.set_result(job())
             except Exception as error:
                 future.set_exception(error)
+        else:
+            future = self._pool.submit(job)
         self._jobs.add(future)
-        future.add_done_callback(finished)
+        future.add_done_callback(on_finished)
 
     def join(self, timeout_s: float) -> None:
         """Drop the jobs that have not begun, and wait for the others."""
@@ -154,5 +167,6 @@ class Threads:
 
 def lower_priority() -> None:
     with contextlib.suppress(OSError):  # it may not be permitted
-        me = threading.get_native_id()
-        os.setpriority(os.PRIO_PROCESS, me, os.getpriority(os.PRIO_PROCESS, me) + LOW_PRIORITY_NICE)
+        thread_id = threading.get_native_id()
+        niceness = os.getpriority(os.PRIO_PROCESS, thread_id)
+        os.setpriority(os.PRIO_PROCESS, thread_id, niceness + LOW_PRIORITY_NICE)

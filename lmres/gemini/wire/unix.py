@@ -31,8 +31,9 @@ def _connect(call: Callable[[socket.socket], None], timeout_s: float) -> socket.
     with socket.socket(socket.AF_UNIX) as sock:
         sock.settimeout(timeout_s)
         call(sock)
-        if (uid := peer(sock)[1]) != os.geteuid():
-            raise PermissionError(errno.EACCES, f"user {uid} listens there")
+        _pid, uid = peer(sock)
+        if uid != os.geteuid():
+            raise PermissionError(errno.EACCES, f"the socket belongs to another user (uid {uid})")
         return sock.dup()
 
 
@@ -56,8 +57,9 @@ def listen_without_file(path: Path) -> socket.socket:
 
 def _second_address(path: Path) -> bytes:
     """Containers that share a network have different files at the same path, so their mounts are part of it."""
-    mounts = Path("/proc/self/ns/mnt").readlink()
-    return b"\0lmres-" + hashlib.sha256(os.fsencode(f"{os.geteuid()} {mounts} {path}")).hexdigest()[:32].encode()
+    mount_namespace = Path("/proc/self/ns/mnt").readlink()
+    identity = os.fsencode(f"{os.geteuid()} {mount_namespace} {path}")
+    return b"\0lmres-" + hashlib.sha256(identity).hexdigest()[:32].encode()
 
 
 def peer(sock: socket.socket) -> tuple[int, int]:
@@ -71,8 +73,8 @@ def _at(path: Path, call: Callable[[str], None]) -> None:
     if len(os.fsencode(path)) <= _MAX_PATH_BYTES:
         call(str(path))
         return
-    folder = os.open(path.parent, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+    directory_fd = os.open(path.parent, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        call(f"/proc/self/fd/{folder}/{path.name}")
+        call(f"/proc/self/fd/{directory_fd}/{path.name}")
     finally:
-        os.close(folder)
+        os.close(directory_fd)

@@ -12,6 +12,7 @@ Rules:
 from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from functools import partial
 
 from lmres.gemini import vault_events
@@ -28,6 +29,15 @@ UNREACHABLE = "cannot be reached"
 _MAX_KEYS = 8
 
 
+class ReplicationState(Enum):
+    """Whether the required peers hold a copy of a snapshot."""
+
+    COMPLETE = auto()
+    PENDING = auto()
+    FAILED = auto()
+    """At least one required peer will never hold a copy."""
+
+
 @dataclass(slots=True)
 class _Holder:
     """A vault that should hold copies of our snapshots.
@@ -42,7 +52,9 @@ class _Holder:
     answers: defaultdict[int, dict[Key, bool]] = field(default_factory=lambda: defaultdict(dict))
 
     def note(self, rank: int, key: Key, *, is_held: bool) -> None:
-        self.answers[rank] = dict(sorted({**self.answers[rank], key: is_held}.items())[-_MAX_KEYS:])
+        answers = {**self.answers[rank], key: is_held}
+        newest = sorted(answers.items())[-_MAX_KEYS:]
+        self.answers[rank] = dict(newest)
 
 
 class CopyAnnouncer:
@@ -58,26 +70,35 @@ class CopyAnnouncer:
         services.loop.at_tick(self._announce_again)
 
     def assign(self, assignment: Assignment) -> None:
-        new = assignment.generation != self._generation
+        is_new_generation = assignment.generation != self._generation
         self._generation = assignment.generation
-        wanted = [
-            peer for peer in assignment.peers if assignment.ranks and peer.node_id != self._services.options.node_id
-        ]
-        for peer in [peer for peer in self._holders if peer not in wanted]:
-            self._holders.pop(peer).link.close()
-        for holder in self._holders.values():
-            if new:  # a peer may have dropped copies at the change of generation, so it has to confirm them again
+
+        peers = []
+        if assignment.ranks:
+            peers = [peer for peer in assignment.peers if peer.node_id != self._services.options.node_id]
+        for peer in list(self._holders):
+            if peer not in peers:
+                self._holders.pop(peer).link.close()
+
+        # A peer may have dropped copies at the change of generation, so it has to confirm them again.
+        if is_new_generation:
+            for holder in self._holders.values():
                 holder.answers.clear()
                 holder.full = ""
                 holder.since_s = self._services.loop.attended_s
-        for peer in wanted:
+
+        for peer in peers:
             if peer not in self._holders:
                 # The link calls back from the loop only, when the holder is in place, and never after it is closed.
-                up = partial(self._up, peer)
-                down = partial(self._down, peer)
-                receive = partial(self._receive, peer)
-                link = VaultLink(self._services, peer, on_up=up, on_down=down, on_message=receive)
+                link = VaultLink(
+                    self._services,
+                    peer,
+                    on_up=partial(self._up, peer),
+                    on_down=partial(self._down, peer),
+                    on_message=partial(self._receive, peer),
+                )
                 self._holders[peer] = _Holder(link, self._services.loop.attended_s)
+
         self._reported = None
         if self._holders:
             self._services.loop.after(OUT_OF_REACH_S + 0.05, self._check_peers)
@@ -107,15 +128,21 @@ class CopyAnnouncer:
             if holder.answers[copy.rank].get(copy.key):
                 holder.link.send(self._message(copy))
 
-    def verdict(self, rank: int, key: Key) -> bool | None:
-        """Return True if every required vault holds the snapshot, False if one may still, None if one never will."""
+    def verdict(self, rank: int, key: Key) -> ReplicationState:
+        """Return whether the required peers hold this snapshot."""
         answers = [holder.answers[rank].get(key) for holder in self._holders.values() if not holder.excluded]
-        return None if False in answers else all(answers)
+        if False in answers:
+            return ReplicationState.FAILED
+        if all(answers):
+            return ReplicationState.COMPLETE
+        return ReplicationState.PENDING
 
     def status(self) -> dict[str, object]:
-        held, wanted = self._counts()
-        peers = {peer.node_id: {"up": each.link.up, "problem": each.excluded} for peer, each in self._holders.items()}
-        return {"wanted": wanted, "held": held, "peers": peers}
+        actual_copies, desired_copies = self._counts()
+        peers = {
+            peer.node_id: {"up": holder.link.up, "problem": holder.excluded} for peer, holder in self._holders.items()
+        }
+        return {"wanted": desired_copies, "held": actual_copies, "peers": peers}
 
     def leave_group(self) -> None:
         """Disconnect from all peers until the next assignment."""
@@ -125,7 +152,8 @@ class CopyAnnouncer:
 
     def _counts(self) -> tuple[int, int]:
         """Return how many copies of the state are held and how many are wanted, this vault's own included."""
-        return 1 + sum(not holder.excluded for holder in self._holders.values()), 1 + len(self._holders)
+        available_peers = sum(1 for holder in self._holders.values() if not holder.excluded)
+        return 1 + available_peers, 1 + len(self._holders)
 
     def _message(self, copy: Copy) -> messages.Manifest:
         if copy.rank in self._ranks:
@@ -165,26 +193,35 @@ class CopyAnnouncer:
             case messages.CopyNotHeld():
                 if message.final:
                     holder.note(message.rank, message.key, is_held=False)
-                if message.final:
-                    what = "will not hold a copy"
-                else:
-                    what = "has no copy yet, trying again"
-                self._services.log(f"{peer.node_id} {what} of rank {message.rank}, {message.key}: {message.why}")
+                next_action = "not retrying" if message.final else "retrying"
+                self._services.log(
+                    f"failed to replicate the snapshot of rank {message.rank}, {message.key}, to {peer.node_id}:"
+                    f" {message.why}; {next_action}"
+                )
         self._services.changed()
 
     def _check_peers(self) -> None:
         """Exclude peers that are away for too long, include those that are back, and report changes to the agent."""
         now_s = self._services.loop.attended_s
         for holder in self._holders.values():
-            away = not holder.link.up and now_s - holder.since_s >= OUT_OF_REACH_S
-            holder.excluded = holder.full or (f"{UNREACHABLE} ({holder.link.reason})" if away else "")
-        held, wanted = self._counts()
-        if (held, wanted) != (self._reported or (wanted, wanted)):
+            if holder.full:
+                holder.excluded = holder.full
+            elif not holder.link.up and now_s - holder.since_s >= OUT_OF_REACH_S:
+                holder.excluded = f"{UNREACHABLE} ({holder.link.reason})"
+            else:
+                holder.excluded = ""
+
+        actual_copies, desired_copies = self._counts()
+        previous_counts = self._reported or (desired_copies, desired_copies)
+        if (actual_copies, desired_copies) != previous_counts:
             reasons = [
                 f"{peer.node_id}: {holder.excluded}" for peer, holder in self._holders.items() if holder.excluded
             ]
-            self._services.emit(vault_events.CopyCountChanged(held=held, wanted=wanted, reason="; ".join(reasons)))
-        self._reported = held, wanted
+            self._services.emit(
+                vault_events.CopyCountChanged(held=actual_copies, wanted=desired_copies, reason="; ".join(reasons))
+            )
+        self._reported = actual_copies, desired_copies
+
         if any(not holder.link.up and not holder.excluded for holder in self._holders.values()):
             self._services.loop.after(0.5, self._check_peers)
         self._services.changed()

@@ -56,29 +56,41 @@ class CopyBuffers:
         """Note what an announced snapshot needs. Return whether the needs have changed."""
         copy = manifest.copy
         owner = (manifest.parts_address, manifest.parts_port)
-        before = self._one_each(None)
-        known = self._sizes.get(copy.rank)
-        own = whole_pages(max(copy.own.length, manifest.own_bytes))
-        shared = whole_pages(copy.shared.length)
-        if known is not None:
-            own = max(own, known.own)
-            shared = max(shared, known.shared)
-        self._sizes[copy.rank] = _Sizes(owner, own, shared)
-        lacked = self._lacked.setdefault(copy.key, {})
+        previous_needs = self._one_each(None)
+
+        previous = self._sizes.get(copy.rank)
+        own_bytes = whole_pages(max(copy.own.length, manifest.own_bytes))
+        shared_bytes = whole_pages(copy.shared.length)
+        if previous is not None:
+            own_bytes = max(own_bytes, previous.own)
+            shared_bytes = max(shared_bytes, previous.shared)
+        self._sizes[copy.rank] = _Sizes(owner, own_bytes, shared_bytes)
+
+        missing_digests = self._lacked.setdefault(copy.key, {})
         if lacks_shared:
-            lacked[copy.rank] = copy.shared.digest
+            missing_digests[copy.rank] = copy.shared.digest
         self._lacked = dict(sorted(self._lacked.items())[-_MAX_KEYS:])
-        return known is None or known.owner != owner or self._one_each(None) != before
+        return previous is None or previous.owner != owner or self._one_each(None) != previous_needs
 
     def needs(self, after: int) -> tuple[int, ...]:
         """Return the bytes of one buffer for each owner, without what those before it need too.
 
         The owner of the ranks ``after`` the local ones is first. So if each vault holds only some, every owner has one.
         """
-        ranks = sorted(self._sizes, key=lambda rank: (self._sizes[rank].owner in self.refused, rank <= after, rank))
+
+        def priority(rank: int) -> tuple[bool, bool, int]:
+            is_refused = self._sizes[rank].owner in self.refused
+            wraps_around = rank <= after
+            return is_refused, wraps_around, rank
+
+        ranks = sorted(self._sizes, key=priority)
         self._owners = list(dict.fromkeys(self._sizes[rank].owner for rank in ranks))
-        totals = [sum(self._one_each(self._owners[:count]).elements()) for count in range(len(self._owners) + 1)]
-        return tuple(total - before for before, total in pairwise(totals))
+
+        cumulative_bytes = []
+        for owner_count in range(len(self._owners) + 1):
+            sizes = self._one_each(self._owners[:owner_count])
+            cumulative_bytes.append(sum(sizes.elements()))
+        return tuple(total - previous for previous, total in pairwise(cumulative_bytes))
 
     def fit(
         self, found: MemoryBudget, why: str, *, apart: Collection[Segment], trim: bool, is_starved: bool
@@ -91,11 +103,13 @@ class CopyBuffers:
         self.count = found.buffers
         for owner in self._owners[found.hosts :]:
             self.refused.setdefault(owner, why)
-        held = [owner for owner in self._owners if owner not in self.refused]
-        self._wanted = list(self._one_each(held).elements()) * found.buffers
+        accepted_owners = [owner for owner in self._owners if owner not in self.refused]
+        self._wanted = list(self._one_each(accepted_owners).elements()) * found.buffers
         if trim:
             self.free_unwanted(apart)
-        there = [segment.capacity for segment in self._all if segment not in apart]
+
+        existing_sizes = [segment.capacity for segment in self._all if segment not in apart]
+        missing_sizes, _ = match_sizes(self._wanted, [*existing_sizes, *self._allocating])
         return [
             Wish(
                 size=size,
@@ -104,7 +118,7 @@ class CopyBuffers:
                 on_begin=partial(self._allocating.append, size),
                 on_done=partial(self._allocated, size),
             )
-            for size in match_sizes(self._wanted, [*there, *self._allocating])[0]
+            for size in missing_sizes
         ]
 
     def is_refused(self, rank: int) -> bool:
@@ -113,12 +127,15 @@ class CopyBuffers:
     @property
     def is_tidy(self) -> bool:
         """Whether every buffer is wanted."""
-        return not match_sizes(self._wanted, (segment.capacity for segment in self._all))[1]
+        _, surplus_sizes = match_sizes(self._wanted, (segment.capacity for segment in self._all))
+        return not surplus_sizes
 
     def free_unwanted(self, apart: Collection[Segment]) -> None:
         """Give back the free buffers that the budget does not give."""
-        for size in match_sizes(self._wanted, (each.capacity for each in self._all if each not in apart))[1]:
-            segment = next((each for each in self.free if each.capacity == size), None)
+        existing_sizes = (segment.capacity for segment in self._all if segment not in apart)
+        _, surplus_sizes = match_sizes(self._wanted, existing_sizes)
+        for size in surplus_sizes:
+            segment = next((candidate for candidate in self.free if candidate.capacity == size), None)
             if segment is not None:
                 self.free.remove(segment)
                 self._all.remove(segment)
@@ -126,22 +143,23 @@ class CopyBuffers:
 
     def hand_over(self) -> list[Segment]:
         """Return all free buffers. They belong to the caller from now on."""
-        free, self.free = self.free, []
+        free = self.free
+        self.free = []
         self._all = [segment for segment in self._all if segment not in free]
         return free
 
     def take(self, rank: int, names: Iterable[str]) -> dict[str, Segment] | None:
         """Return a free buffer for each of these parts of the rank, or None if one is missing."""
-        found: dict[str, Segment] = {}
+        taken: dict[str, Segment] = {}
         for name in names:
             size = getattr(self._sizes[rank], name)
-            free = (each for each in self.free if not each.readers and each not in found.values())
-            segment = next((each for each in free if each.capacity == size), None)
+            free = (candidate for candidate in self.free if not candidate.readers and candidate not in taken.values())
+            segment = next((candidate for candidate in free if candidate.capacity == size), None)
             if segment is None:
                 return None
-            found[name] = segment
-        self.free = [segment for segment in self.free if segment not in found.values()]
-        return found
+            taken[name] = segment
+        self.free = [segment for segment in self.free if segment not in taken.values()]
+        return taken
 
     def _allocated(self, size: int, segment: Segment | None) -> None:
         self._allocating.remove(size)
@@ -151,9 +169,13 @@ class CopyBuffers:
 
     def _one_each(self, owners: Collection[Owner] | None) -> Counter[int]:
         """Return the sizes of the buffers for one snapshot of each rank of these owners, None for all."""
-        ranks = {rank: sizes for rank, sizes in self._sizes.items() if owners is None or sizes.owner in owners}
-        shared: Counter[int] = Counter()
-        for lacked in self._lacked.values():
-            distinct = {(digest, ranks[rank].shared) for rank, digest in lacked.items() if rank in ranks}
-            shared |= Counter(size for _, size in distinct)
-        return shared + Counter(sizes.own for sizes in ranks.values())
+        sizes_by_rank = {rank: sizes for rank, sizes in self._sizes.items() if owners is None or sizes.owner in owners}
+        shared_sizes: Counter[int] = Counter()
+        for missing_digests in self._lacked.values():
+            distinct = {
+                (digest, sizes_by_rank[rank].shared)
+                for rank, digest in missing_digests.items()
+                if rank in sizes_by_rank
+            }
+            shared_sizes |= Counter(size for _, size in distinct)
+        return shared_sizes + Counter(sizes.own for sizes in sizes_by_rank.values())

@@ -28,7 +28,8 @@ _ONE_BY_ONE = 32
 """A larger group's reports are collected for ``_COLLECT_S``. Else the work would grow with the group's square."""
 _COLLECT_S = 0.02
 _CHECK_HOLD_S = 1.0
-FIRST_WRITE_S, FIRST_WRITE_BYTES = 60.0, 256 << 20
+FIRST_WRITE_S = 60.0
+FIRST_WRITE_BYTES = 256 << 20
 """A vault that holds so much orders its first checkpoint early. Its time shows whether the last one would fit."""
 
 
@@ -70,19 +71,13 @@ class CoordinatorLink:
         if not self._ordered_s:
             self._start_clock()
         if new:
-            self._generation = assignment.generation
-            calm = tuple(key for key in self.verdict.calm if safe and key <= safe and not assignment.is_resized)
-            self.verdict = GroupVerdict(number=-1, safe=safe, kept=calm, calm=calm)
-            self._reported = None
-            self._sent_number = -1
-            self.local = None
-            self._listeners.clear()
-            if assignment.world_size != self._world_size:
-                self._world_size, self._certifier = assignment.world_size, None  # it knows ranks by their numbers
+            self._reset_for_generation(assignment, safe)
+
         peer = assignment.coordinator
         if peer is None or peer.node_id == self._services.options.node_id:
             self._lead(assignment, safe)
             return
+
         self.local = None
         if self._link is not None and self._link.peer == peer:
             self._send_report()
@@ -90,10 +85,26 @@ class CoordinatorLink:
             self._disconnect()
             self._link = VaultLink(self._services, peer, on_up=self._welcomed, on_message=self._receive_verdict)
 
+    def _reset_for_generation(self, assignment: Assignment, safe: Key | None) -> None:
+        self._generation = assignment.generation
+        pre_spike_keys: tuple[Key, ...] = ()
+        if safe is not None and not assignment.is_resized:
+            pre_spike_keys = tuple(key for key in self.verdict.calm if key <= safe)
+        self.verdict = GroupVerdict(number=-1, safe=safe, kept=pre_spike_keys, calm=pre_spike_keys)
+
+        self._reported = None
+        self._sent_number = -1
+        self.local = None
+        self._listeners.clear()
+        if assignment.world_size != self._world_size:
+            self._world_size = assignment.world_size
+            self._certifier = None  # it knows ranks by their numbers
+
     def _lead(self, assignment: Assignment, safe: Key | None) -> None:
         options = self._services.options
         members = frozenset(assignment.members or [options.node_id])
         self._disconnect()
+
         if self.local is None:
             certifier = None
             if options.compare != "off":
@@ -118,11 +129,14 @@ class CoordinatorLink:
                 certifier=certifier,
                 calm=CalmKeys(self.verdict.calm) if options.keeps_calm else None,
             )
+
         self.local.members = members
         if self.local.certifier is not None:
             self.local.certifier.group.members = members
-        early, self._early = self._early, {}
-        for message, channel in early.values():
+
+        early_reports = self._early
+        self._early = {}
+        for message, channel in early_reports.values():
             if not channel.closed:
                 self.receive_report(channel, message)
 
@@ -136,9 +150,9 @@ class CoordinatorLink:
         """Handle the report of another vault. This vault is the coordinator, or will be soon."""
         node_id = message.report.node_id
         if message.generation == self._generation and self.local is not None:
-            fresh = channel not in self._listeners
+            new_channel = None if channel in self._listeners else channel
             self._listeners[channel] = node_id
-            self._collect(self.local, message.report, channel if fresh else None)
+            self._collect(self.local, message.report, new_channel)
         elif message.generation >= self._generation and len(self._early) < _MAX_EARLY:
             self._early[node_id] = (message, channel)
 
@@ -154,8 +168,9 @@ class CoordinatorLink:
     def _start_clock(self) -> None:
         """Only a report leads to an order, and the next snapshot may be minutes away. So one is repeated on time."""
         self._ordered_s = time.monotonic()
-        if (every_s := self._services.options.durable_every_s) is not None:
-            self._services.loop.after(every_s, self._send_report)
+        interval_s = self._services.options.durable_every_s
+        if interval_s is not None:
+            self._services.loop.after(interval_s, self._send_report)
             if not self._has_ordered:
                 self._services.loop.after(FIRST_WRITE_S, self._send_report)
 
@@ -187,48 +202,67 @@ class CoordinatorLink:
             self._services.loop.after(_COLLECT_S, self._judge)
 
     def _judge(self) -> None:
-        collected = [item for item in self._collected if item[0] is self.local]
+        reports = [(report, channel) for coordinator, report, channel in self._collected if coordinator is self.local]
         self._collected = []
-        if self.local is not None and collected:
-            every_s = self._services.options.durable_every_s
-            if every_s is not None:
-                if not self._has_ordered and self._services.memory.held >= FIRST_WRITE_BYTES:
-                    every_s = min(every_s, FIRST_WRITE_S)
-                self.local.files.is_time |= time.monotonic() - self._ordered_s >= every_s
-            verdict = self.local.report(*(report for _, report, _ in collected))
-            self.send_verdict(verdict, to=[c for _, _, c in collected if c is not None and not c.closed])
+        if self.local is None or not reports:
+            return
+
+        if self._is_checkpoint_due():
+            self.local.files.is_time = True
+        verdict = self.local.report(*(report for report, _ in reports))
+        new_channels = [channel for _, channel in reports if channel is not None and not channel.closed]
+        self.send_verdict(verdict, to=new_channels)
+
+    def _is_checkpoint_due(self) -> bool:
+        interval_s = self._services.options.durable_every_s
+        if interval_s is None:
+            return False
+        if not self._has_ordered and self._services.memory.held >= FIRST_WRITE_BYTES:
+            interval_s = min(interval_s, FIRST_WRITE_S)
+        return time.monotonic() - self._ordered_s >= interval_s
 
     def _report_news(self, coordinator: Coordinator) -> None:
         """Tell this vault's agent, for the whole group, what the checks have found and how the writes go."""
-        certifier = coordinator.certifier
-        while certifier is not None and certifier.group.findings:
-            found = certifier.group.findings.pop(0)
-            step, origin = found.key
-            then = origin if found.then is None else found.then
-            fields = {**msgspec.to_builtins(found), "step": step, "origin": origin, "then": then}
+        if coordinator.certifier is not None:
+            self._emit_corruption_events(coordinator.certifier)
+        self._emit_checkpoint_events(coordinator)
+
+    def _emit_corruption_events(self, certifier: Certifier) -> None:
+        while certifier.group.findings:
+            finding = certifier.group.findings.pop(0)
+            step, origin = finding.key
+            first_origin = origin if finding.then is None else finding.then
+            fields = {**msgspec.to_builtins(finding), "step": step, "origin": origin, "then": first_origin}
             self._services.log(f"replicas differ: {fields}")
             self._services.emit(msgspec.convert(fields, vault_events.CorruptionFound))
-        while certifier is not None and certifier.group.coverage:
-            covered = certifier.group.coverage.pop(0)
+
+        while certifier.group.coverage:
+            coverage = certifier.group.coverage.pop(0)
             self._services.emit(
                 vault_events.CheckCoverageChanged(
-                    check=covered.check, ranks=covered.ranks, alone=covered.alone, reason=covered.reason
+                    check=coverage.check, ranks=coverage.ranks, alone=coverage.alone, reason=coverage.reason
                 )
             )
+
+    def _emit_checkpoint_events(self, coordinator: Coordinator) -> None:
         while coordinator.files.news:
-            item = coordinator.files.news.pop(0)
-            if item.in_files is None:
-                newest = "no step is"
+            update = coordinator.files.news.pop(0)
+            if update.in_files is None:
+                newest = "there is no complete checkpoint"
             else:
-                newest = f"step {item.in_files.step} is"
-            if item.problem:
-                failed = f"checkpoints cannot be written ({item.node_id}: {item.problem})"
-                reason = f"{failed}. Training goes on, {newest} complete in files, and each later checkpoint is tried"
+                newest = f"step {update.in_files.step} is the newest complete checkpoint"
+
+            if update.problem:
+                reason = (
+                    f"checkpoints cannot be written ({update.node_id}: {update.problem}); {newest}."
+                    " Training continues, and each later checkpoint will still be attempted"
+                )
                 self._services.emit(vault_events.OperationFailed(reason=reason))
             else:
                 directory = self._services.options.durable_directory
-                reason = f"checkpoints are written again: {newest} complete in {directory}"
+                reason = f"checkpoints are written again: {newest} in {directory}"
                 self._services.emit(vault_events.CheckpointsResumed(reason=reason))
+
         while coordinator.not_kept:
             self._services.emit(vault_events.CheckpointMissed(step=coordinator.not_kept.pop(0)))
 
@@ -237,10 +271,13 @@ class CoordinatorLink:
         if self.local is None or not self.local.has_heard_all:
             return
         self._report_news(self.local)
+
         is_new = verdict.number != self._sent_number
         self._sent_number = verdict.number
-        for channel in list(self._listeners) if is_new else to:
-            channel.send(messages.Verdict(self._generation, self.local.verdict_for(self._listeners.get(channel, ""))))
+        channels = list(self._listeners) if is_new else to
+        for channel in channels:
+            node_id = self._listeners.get(channel, "")
+            channel.send(messages.Verdict(self._generation, self.local.verdict_for(node_id)))
         if is_new:
             self._apply(self.local.verdict_for(self._services.options.node_id))
 
@@ -251,16 +288,18 @@ class CoordinatorLink:
     def _apply(self, verdict: GroupVerdict) -> None:
         if verdict.number <= self.verdict.number:
             return
-        before = self.verdict
-        if verdict.accepted_step < before.accepted_step:  # a new coordinator has not heard of that step yet
-            verdict = replace(verdict, accepted_step=before.accepted_step)
+
+        previous = self.verdict
+        if verdict.accepted_step < previous.accepted_step:  # a new coordinator has not heard of that step yet
+            verdict = replace(verdict, accepted_step=previous.accepted_step)
         if verdict.persist and verdict.persist != self.verdict.persist:
             self._has_ordered = True
             self._start_clock()
+
         self.verdict = verdict
         if verdict.anchor is not None:
             self._anchors = {*sorted(self._anchors)[-_MAX_ANCHORS:], verdict.anchor}
-        self._on_verdict(verdict, before)
+        self._on_verdict(verdict, previous)
 
 
 def sum_up_keys(by_rank: Sequence[tuple[int, dict[Key, bool]]]) -> tuple[frozenset[Key], frozenset[Key], int]:
@@ -271,9 +310,13 @@ def sum_up_keys(by_rank: Sequence[tuple[int, dict[Key, bool]]]) -> tuple[frozens
     """
     seen = frozenset(key for _, keys in by_rank for key in keys)
     complete = frozenset(key for key in seen if all(keys.get(key, False) for _, keys in by_rank))
-    newest = max((last for last, _ in by_rank), default=-1)
-    open_steps = [key.step for key in seen - complete if all(key in keys or last < key.step for last, keys in by_rank)]
-    return complete, seen, min([*open_steps, newest + 1]) - 1
+
+    settled_step = max((last_step for last_step, _ in by_rank), default=-1)
+    for key in seen - complete:
+        may_still_complete = all(key in keys or last_step < key.step for last_step, keys in by_rank)
+        if may_still_complete:
+            settled_step = min(settled_step, key.step - 1)
+    return complete, seen, settled_step
 
 
 @dataclass(slots=True, kw_only=True)
@@ -302,11 +345,18 @@ class ReaderHolds:
         """Hold this step (None: the safe one) in place of the one that this reader has held, and answer it."""
         coordinator = self._link.local
         if coordinator is None:
-            channel.refuse("this vault does not decide for its group at present")
+            channel.refuse("this vault is not currently the snapshot coordinator of the run")
             return
-        kept = [key for key in (coordinator.safe, *coordinator.verdict().kept) if key is not None and in_memory]
-        key = next((key for key in kept if step in (None, key.step)), None)
-        step = step if key is None else key.step
+
+        retained_keys = (coordinator.safe, *coordinator.verdict().kept)
+        key = None
+        if in_memory:
+            for candidate in retained_keys:
+                if candidate is not None and step in (None, candidate.step):
+                    key = candidate
+                    step = candidate.step
+                    break
+
         hold = _ReaderHold(coordinator=coordinator, step=step, key=key, heard_s=self._services.loop.attended_s)
         self._holds[channel] = hold
         self._apply()
@@ -325,21 +375,22 @@ class ReaderHolds:
         """End the holds of keys in memory."""
         for channel, hold in list(self._holds.items()):
             if hold.key is not None:
-                channel.refuse("the job needs this memory to save its newest step, for a drain or its end")
+                channel.refuse("the job needs this memory to save its newest step before a drain or shutdown")
 
     def _apply(self) -> None:
         if self._link.local is not None:
             holds = [hold for hold in self._holds.values() if hold.coordinator is self._link.local]
             keys = frozenset(hold.key for hold in holds if hold.key is not None)
-            self._link.local.hold(keys, frozenset(hold.step for hold in holds if hold.step is not None))
+            steps = frozenset(hold.step for hold in holds if hold.step is not None)
+            self._link.local.hold(keys, steps)
             self._link.send_verdict(self._link.local.verdict(), to=())
 
     def _check(self, channel: VaultChannel, hold: _ReaderHold) -> None:
         if self._holds.get(channel) is not hold:
             return
         if hold.coordinator is not self._link.local:
-            channel.refuse("the workers have restarted")
+            channel.refuse("the workers restarted")
         elif self._services.loop.attended_s - hold.heard_s > messages.HOLD_S:
-            channel.refuse(f"the reader was silent for {messages.HOLD_S:g} s")
+            channel.refuse(f"the reader sent no heartbeat for {messages.HOLD_S:g} s")
         else:
             self._services.loop.after(_CHECK_HOLD_S, lambda: self._check(channel, hold))

@@ -49,7 +49,7 @@ class VaultLink:
     def close(self) -> None:
         self._closed = True
         if self._channel is not None:
-            self._channel.close("it is no longer needed")
+            self._channel.close("the connection is no longer needed")
 
     def _connect(self) -> None:
         if not self._closed:
@@ -59,7 +59,8 @@ class VaultLink:
         """Connect, in a thread. Raises OSError."""
         with socket.create_connection((self.peer.address, self.peer.port), _CONNECT_S) as sock:
             if sock.getsockname() == sock.getpeername():
-                raise ConnectionRefusedError("no vault listens there")  # the socket has met itself on a free local port
+                # The socket has connected to itself on a free local port.
+                raise ConnectionRefusedError("no vault is listening on this port")
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             shake_hands(sock, VAULT, self.services.secret)
             return sock.dup()
@@ -71,9 +72,10 @@ class VaultLink:
         if self._closed:
             sock.close()
             return
+
         self._heard_s = self.services.loop.attended_s
         self._channel = VaultChannel(
-            self.services.loop, sock, on_message=self._receive, on_close=lambda _, why: self._failed(why)
+            self.services.loop, sock, on_message=self._receive, on_close=lambda _, reason: self._failed(reason)
         )
         options = self.services.options
         self._channel.send(messages.VaultHello(run_id=options.run_id, node_id=options.node_id))
@@ -83,7 +85,7 @@ class VaultLink:
         self._heard_s = self.services.loop.attended_s
         match message:
             case messages.VaultWelcome() if message.node_id != self.peer.node_id:
-                channel.close(f"{message.node_id} answered instead")
+                channel.close(f"the vault at this address belongs to {message.node_id}")
             case messages.VaultWelcome():
                 self.up = True
                 self.reason = ""
@@ -100,17 +102,21 @@ class VaultLink:
             return
         silent_s = self.services.loop.attended_s - self._heard_s
         if silent_s > SILENCE_S:
-            channel.close(f"no message for {silent_s:.1f} s")
+            channel.close(f"no message received for {silent_s:.1f} s")
             return
         channel.send(messages.Ping())
         self.services.loop.at_tick(partial(self._ping, channel))
 
     def _failed(self, reason: str) -> None:
-        was_up, self.up = self.up, False
-        before, self.reason, self._channel = self.reason, reason, None
+        was_up = self.up
+        previous_reason = self.reason
+        self.up = False
+        self.reason = reason
+        self._channel = None
         if self._closed:
             return
-        if reason != before:
+
+        if reason != previous_reason:
             peer = self.peer
             self.services.log(f"no connection to {peer.node_id} at {peer.address}:{peer.port}: {reason}. Trying again")
         if was_up:
@@ -121,14 +127,20 @@ class VaultLink:
 def puller_for(services: Services, address: str, port: int, copy_address: str | None, *, is_copy: bool) -> Puller:
     """Return a client for the parts of another vault. It uses the network for copies if both vaults have it."""
     options = services.options
-    is_limited = is_copy and options.copy_bytes_per_s is not None
+    is_rate_limited = is_copy and options.copy_bytes_per_s is not None
+    if not options.copy_address:
+        copy_address = None
+
+    def report_fallback(reason: str) -> None:
+        services.loop.call(partial(services.emit, vault_events.CopyNetworkFailed(reason=reason)))
+
     return Puller(
         address,
         port,
         run_id=options.run_id,
         secret=services.secret,
-        limits=PullLimits(total_s=math.inf) if is_limited else PullLimits(),
-        copy_address=options.copy_address and copy_address,
-        on_detour=lambda why: services.loop.call(partial(services.emit, vault_events.CopyNetworkFailed(reason=why))),
+        limits=PullLimits(total_s=math.inf) if is_rate_limited else PullLimits(),
+        copy_address=copy_address,
+        on_detour=report_fallback,
         is_copy=is_copy,
     )

@@ -28,16 +28,18 @@ class VaultVisit:
         try:
             self._sock = socket.create_connection((peer.address, peer.port), timeout=timeout_s)
         except OSError as error:
-            raise VaultAway(f"{self._name} can not be reached ({error})") from error
+            raise VaultAway(f"{self._name} is unreachable ({error})") from error
+
         try:
             shake_hands(self._sock, VAULT, secret, timeout_s=timeout_s)
             welcome = self.ask(messages.VaultHello(run_id=run_id, node_id=""), messages.VaultWelcome)
         except OSError as error:
             self.close()
-            raise VaultAway(f"{self._name} does not accept the connection ({error})") from error
+            raise VaultAway(f"{self._name} did not accept the connection ({error})") from error
         except VaultAway:
             self.close()
             raise
+
         self.parts_port = welcome.parts_port
         self.copy_address = welcome.copy_address
 
@@ -46,14 +48,13 @@ class VaultVisit:
             self._sock.sendall(pack(message))
             answer = read_message(self._sock.recv, messages.MAX_MESSAGE_BYTES)
         except (OSError, RecordError) as error:
-            raise VaultAway(f"{self._name} does not answer ({error})") from error
-        if not isinstance(answer, expected):
-            if isinstance(answer, messages.ClientRefused):
-                why = answer.why
-            else:
-                why = f"it sent {answer!r:.100}"
-            raise VaultAway(f"{self._name} refuses: {why}")
-        return answer
+            raise VaultAway(f"{self._name} did not answer ({error})") from error
+
+        if isinstance(answer, expected):
+            return answer
+        if isinstance(answer, messages.ClientRefused):
+            raise VaultAway(f"{self._name} refused the request: {answer.why}")
+        raise VaultAway(f"{self._name} sent an unexpected reply: {answer!r:.100}")
 
     def close(self) -> None:
         self._sock.close()
@@ -92,18 +93,26 @@ class PartLocator:
     @property
     def problems(self) -> list[str]:
         """One line for each vault that did not report its parts."""
-        return [f"{peer.node_id} at {peer.address}:{peer.port}: {why}" for peer, why in list(self._problems.items())]
+        return [
+            f"{peer.node_id} at {peer.address}:{peer.port}: {reason}" for peer, reason in list(self._problems.items())
+        ]
 
     def ask(self, rounds: int) -> None:
         """Ask the vaults that have not answered, unless more than ``rounds`` rounds were already made."""
         with self._lock:
             if self.rounds > rounds:
                 return
+
             pool = ThreadPoolExecutor(max(1, len(self.silent)), "vault-ask")
-            asked = {peer: pool.submit(self._ask, peer) for peer in self.silent}
-            wait(asked.values(), ASK_S)
+            futures = {peer: pool.submit(self._ask, peer) for peer in self.silent}
+            wait(futures.values(), ASK_S)
             pool.shutdown(wait=False)
-            self.silent = tuple(peer for peer, answer in asked.items() if not self._take_answer(peer, answer))
+
+            unresponsive = []
+            for peer, future in futures.items():
+                if not self._take_answer(peer, future):
+                    unresponsive.append(peer)
+            self.silent = tuple(unresponsive)
             self.rounds += 1
 
     def _take_answer(self, peer: VaultPeer, answer: Future[dict[str, PartHolder]]) -> bool:
@@ -112,19 +121,23 @@ class PartLocator:
             error = answer.exception()
         else:
             error = TimeoutError(f"no answer in {ASK_S:g} s")
+
         if error is not None:
             if isinstance(error, VaultAway) and error.__cause__:
                 error = error.__cause__
             self._problems[peer] = str(error)
-            return not isinstance(error, OSError) or isinstance(error, ConnectionError)
+            may_answer_later = isinstance(error, OSError) and not isinstance(error, ConnectionError)
+            return not may_answer_later
+
         self._problems.pop(peer, None)
         for digest, holder in answer.result().items():
             self._found.setdefault(digest, []).append(holder)
         return True
 
     def _ask(self, peer: VaultPeer) -> dict[str, PartHolder]:
-        with closing(self._visit(peer)) as visit:
-            found = visit.ask(self._question, messages.Holders).ranks
+        with closing(self._visit(peer)) as connection:
+            ranks_by_digest = connection.ask(self._question, messages.Holders).ranks
         return {
-            digest: PartHolder(peer, visit.parts_port, ranks, visit.copy_address) for digest, ranks in found.items()
+            digest: PartHolder(peer, connection.parts_port, ranks, connection.copy_address)
+            for digest, ranks in ranks_by_digest.items()
         }

@@ -76,6 +76,14 @@ class _HeldRank:
     pulling: bool = False
     generation: int = 0
 
+    @property
+    def is_empty(self) -> bool:
+        return not self.records and not self.offers and not self.pulling
+
+    def has_snapshot(self, copy: Copy) -> bool:
+        identity = (copy.key, copy.shared, copy.own)
+        return any((record.copy.key, record.copy.shared, record.copy.own) == identity for record in self.records)
+
 
 @dataclass(eq=False)
 class CopyReceiver:
@@ -111,14 +119,19 @@ class CopyReceiver:
         if message.generation < self._generation:
             offer.answer_not_held(f"generation {message.generation} is over", final=True)
             return
-        held = self._held.setdefault((copy.world_size, copy.rank), _HeldRank(copy.rank))
-        for record in held.records:
+
+        peer_rank = self._held.setdefault((copy.world_size, copy.rank), _HeldRank(copy.rank))
+        for record in peer_rank.records:
             if record.copy.key == copy.key and not copy.finite:  # its owner has withdrawn it
                 record.copy = replace(record.copy, finite=False)
-        held.generation = message.generation
-        self.has_new_key = self.has_new_key or copy.origin == self._generation
-        held.offers = dict(sorted({**held.offers, copy.key: offer}.items())[-_MAX_OFFERS:])
-        self._advance_rank(held)
+        peer_rank.generation = message.generation
+        if copy.origin == self._generation:
+            self.has_new_key = True
+
+        offers = {**peer_rank.offers, copy.key: offer}
+        newest_offers = sorted(offers.items())[-_MAX_OFFERS:]
+        peer_rank.offers = dict(newest_offers)
+        self._advance_rank(peer_rank)
 
     def _is_past(self, key: Key) -> bool:
         """Return whether a copy is not needed any more. With two buffers, older keys are not kept for replay."""
@@ -134,34 +147,36 @@ class CopyReceiver:
             self._is_starved = False
             self.buffers.begin()
             self.close()  # snapshots of the old generation are no longer needed
-            for held in self._held.values():
-                offers = held.offers.items()
-                held.offers = {key: offer for key, offer in offers if offer.manifest.generation >= self._generation}
+            for peer_rank in self._held.values():
+                offers = peer_rank.offers.items()
+                peer_rank.offers = {
+                    key: offer for key, offer in offers if offer.manifest.generation >= self._generation
+                }
         self.advance_all()
 
     def advance(self, verdict: GroupVerdict) -> None:
         """Apply a verdict of the coordinator: drop old copies, and fetch those that were waiting for a buffer."""
         if verdict is not self._verdict:
             self._verdict = verdict
-            for name, held in list(self._held.items()):
-                self._drop_where(held, self._is_past)
-                if held.generation < self._generation and not (held.records or held.offers or held.pulling):
-                    del self._held[name]
+            for rank_id, peer_rank in list(self._held.items()):
+                self._drop_where(peer_rank, self._is_past)
+                if peer_rank.generation < self._generation and peer_rank.is_empty:
+                    del self._held[rank_id]
         self.advance_all()
 
     def drop_except(self, keep: Callable[[Key], bool]) -> None:
-        for name, held in list(self._held.items()):
-            self._drop_where(held, lambda key: not keep(key))
-            if not (held.records or held.offers or held.pulling):
-                del self._held[name]
+        for rank_id, peer_rank in list(self._held.items()):
+            self._drop_where(peer_rank, lambda key: not keep(key))
+            if peer_rank.is_empty:
+                del self._held[rank_id]
 
     def fit(self, found: MemoryBudget, why: str, *, trim: bool) -> list[Wish]:
         """See ``CopyBuffers.fit``."""
-        wishes = self.buffers.fit(found, why, apart=self._former_buffers(), trim=trim, is_starved=self._is_starved)
+        requests = self.buffers.fit(found, why, apart=self._former_buffers(), trim=trim, is_starved=self._is_starved)
         if not self._is_budgeted:
             self._is_budgeted = True
             self.services.loop.call(self.advance_all)
-        return wishes
+        return requests
 
     def free_spare(self) -> None:
         """Free the buffers that hold no copy and that the budget does not give."""
@@ -169,32 +184,40 @@ class CopyReceiver:
 
     def drop_former(self, ranks: Collection[int] | None) -> None:
         """Drop the copies of these ranks (None: of any), if they are left over from an earlier generation."""
-        for held in self._held.values():
-            if held.generation < self._generation and (ranks is None or held.rank in ranks):
-                self._drop_where(held, lambda _: True)
+        for peer_rank in self._held.values():
+            if peer_rank.generation < self._generation and (ranks is None or peer_rank.rank in ranks):
+                self._drop_where(peer_rank, lambda _: True)
 
     def _former_buffers(self) -> list[Segment]:
-        former = (held for held in self._held.values() if held.generation < self._generation)
-        return [segment for held in former for record in held.records for segment in record.segments.values()]
+        segments: list[Segment] = []
+        for peer_rank in self._held.values():
+            if peer_rank.generation < self._generation:
+                for record in peer_rank.records:
+                    segments.extend(record.segments.values())
+        return segments
 
     def _records(self) -> list[_Record]:
-        return [record for held in self._held.values() for record in held.records]
+        return [record for peer_rank in self._held.values() for record in peer_rank.records]
 
     def copies(self) -> list[Copy]:
-        has = self.services.contents.has
-        copies = [record.copy for record in self._records()]
-        return [replace(copy, has=tuple(name for name, part in copy.parts() if has(part))) for copy in copies]
+        snapshots = []
+        for record in self._records():
+            available_parts = tuple(name for name, part in record.copy.parts() if self.services.contents.has(part))
+            snapshots.append(replace(record.copy, has=available_parts))
+        return snapshots
 
     def close(self) -> None:
         """End all pulls."""
         while self._pullers:
-            self._pullers.popitem()[1].close()
+            _, puller = self._pullers.popitem()
+            puller.close()
 
     def advance_all(self) -> None:
         """Continue with the copies that wait, for example for a part that is sealed here now."""
-        was_starved, self._is_starved = self._is_starved, False
-        for held in list(self._held.values()):
-            self._advance_rank(held, was_starved=was_starved)
+        was_starved = self._is_starved
+        self._is_starved = False
+        for peer_rank in list(self._held.values()):
+            self._advance_rank(peer_rank, was_starved=was_starved)
 
     def _advance_rank(self, held: _HeldRank, *, was_starved: bool = False) -> None:
         if held.pulling or not held.offers:
@@ -203,25 +226,29 @@ class CopyReceiver:
         ready = [offer for offer in list(held.offers.values()) if self._is_ready(held, offer)]
         if not ready or not self._is_budgeted or len(held.records) >= self.buffers.count:
             return
+
         offer = ready[0]
-        copy = ready[0].copy
-        lacking = [name for name in PART_NAMES if not self.services.contents.has(copy.part(name))]
-        digests = {copy.part(name).digest for name in lacking}
+        copy = offer.copy
+        missing_parts = [name for name in PART_NAMES if not self.services.contents.has(copy.part(name))]
+        digests = {copy.part(name).digest for name in missing_parts}
         if digests & self._in_flight:
             return
-        segments = self.buffers.take(held.rank, lacking)
-        if segments is None and self._drop_refused():
+
+        segments = self.buffers.take(held.rank, missing_parts)
+        if segments is not None:
+            self._start_pull(held, offer, _Record(copy, segments), digests)
+        elif self._drop_refused():
             self._advance_rank(held, was_starved=was_starved)
-            return
-        if segments is None:
+        else:
             if not was_starved and not self._is_starved:
                 self.on_need()
             self._is_starved = True
-            return
-        del held.offers[copy.key]
+
+    def _start_pull(self, held: _HeldRank, offer: _Offer, record: _Record, digests: set[str]) -> None:
+        del held.offers[offer.copy.key]
         held.pulling = True
         self._in_flight |= digests
-        record = _Record(copy, segments)
+
         owner = (offer.manifest.parts_address, offer.manifest.parts_port)
         if owner not in self._pullers:
             self._pullers[owner] = puller_for(self.services, *owner, offer.manifest.copy_address, is_copy=True)
@@ -234,22 +261,25 @@ class CopyReceiver:
         copy = offer.copy
         if manifest.generation > self._generation:
             return False  # this vault will enter that generation in a moment
-        why = self.buffers.refused.get((manifest.parts_address, manifest.parts_port))
-        if any((r.copy.key, r.copy.shared, r.copy.own) == (copy.key, copy.shared, copy.own) for r in held.records):
+
+        refusal = self.buffers.refused.get((manifest.parts_address, manifest.parts_port))
+        if held.has_snapshot(copy):
             offer.answer_held()
-        elif why is not None:
-            offer.answer_not_held(why, full=True)
+        elif refusal is not None:
+            offer.answer_not_held(refusal, full=True)
         elif not offer.channel.closed and not self._is_past(copy.key):
-            return offer.is_noted or self._note(offer)
+            if offer.is_noted:
+                return True
+            return self._note(offer)
         del held.offers[copy.key]
         return False
 
     def _note(self, offer: _Offer) -> bool:
         """Tell the budget what an offer needs. Return False if that is not known yet."""
-        local = self.local_parts(offer.copy.key)
-        if local is not None:
+        local_parts = self.local_parts(offer.copy.key)
+        if local_parts is not None:
             offer.is_noted = True
-            if self.buffers.note(offer.manifest, lacks_shared=offer.copy.shared not in local):
+            if self.buffers.note(offer.manifest, lacks_shared=offer.copy.shared not in local_parts):
                 self._is_budgeted = False
                 self.on_need()
         return offer.is_noted
@@ -264,34 +294,38 @@ class CopyReceiver:
         """Fetch the missing parts, in a thread."""
         for name, segment in record.segments.items():
             part = record.copy.part(name)
-            began_s = time.monotonic()
+            start_s = time.monotonic()
             with segment.view(0, part.length) as view:
                 puller.pull(part, view)
             if part.length >= _TIMED_BYTES:
-                self.bytes_per_s = round(part.length / (time.monotonic() - began_s))
+                self.bytes_per_s = round(part.length / (time.monotonic() - start_s))
 
     def _pulled(
         self, held: _HeldRank, offer: _Offer, record: _Record, digests: set[str], _: None, error: Exception | None
     ) -> None:
         held.pulling = False
         self._in_flight -= digests
+
         copy = record.copy
-        stale = offer.manifest.generation != self._generation
-        if error is not None or stale:
+        is_stale = offer.manifest.generation != self._generation
+        if error is not None or is_stale:
             self.buffers.free.extend(record.segments.values())
-            if not stale:
+            if not is_stale:
                 offer.answer_not_held(str(error) if isinstance(error, VaultError) else repr(error))
         else:
             self.pulled_bytes += sum(copy.part(name).length for name in record.segments)
             contents = self.services.contents
-            record.places = [contents.add(copy.part(name), seg, copy.rank) for name, seg in record.segments.items()]
+            record.places = [
+                contents.add(copy.part(name), segment, copy.rank) for name, segment in record.segments.items()
+            ]
             held.records.append(record)
             # A part that was already here may have been overwritten in the meantime.
             if all(contents.has(part) for _, part in copy.parts()):
                 offer.answer_held()
             else:
                 self._drop(held, record)
-                offer.answer_not_held("one part was overwritten while the others were fetched")
+                offer.answer_not_held("one part of the snapshot was overwritten during the transfer")
+
         self._drop_where(held, self._is_past)
         self.advance_all()
         self.services.changed()
@@ -301,10 +335,10 @@ class CopyReceiver:
 
         Their buffers belong to other owners now, and without these no newer key could become safe.
         """
-        current = (held for held in self._held.values() if held.generation >= self._generation)
-        refused = [held for held in current if held.records and self.buffers.is_refused(held.rank)]
-        for held in refused:
-            self._drop_where(held, lambda _: True)
+        current = (peer_rank for peer_rank in self._held.values() if peer_rank.generation >= self._generation)
+        refused = [peer_rank for peer_rank in current if peer_rank.records and self.buffers.is_refused(peer_rank.rank)]
+        for peer_rank in refused:
+            self._drop_where(peer_rank, lambda _: True)
         return bool(refused)
 
     def _drop_where(self, held: _HeldRank, is_unwanted: Callable[[Key], bool]) -> None:
@@ -317,10 +351,13 @@ class CopyReceiver:
         contents = self.services.contents
         for name, segment in record.segments.items():
             part = record.copy.part(name)
-            heirs = (each for each in self._records() if each.copy.part(name) == part and name not in each.segments)
-            if (heir := next(heirs, None)) is None:
+            sharing_records = (
+                other for other in self._records() if other.copy.part(name) == part and name not in other.segments
+            )
+            new_owner = next(sharing_records, None)
+            if new_owner is None:
                 self.buffers.free.append(segment)
             else:
-                heir.segments[name] = segment
-                heir.places.append(contents.add(part, segment, heir.copy.rank))
+                new_owner.segments[name] = segment
+                new_owner.places.append(contents.add(part, segment, new_owner.copy.rank))
         contents.remove(record.places)

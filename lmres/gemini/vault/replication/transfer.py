@@ -103,15 +103,15 @@ class Puller(AbstractContextManager["Puller"]):
         """
         hasher = xxhash.xxh3_128()
 
-        def arrived(chunk: _Chunk) -> None:
+        def hash_chunk(chunk: _Chunk) -> None:
             with into[chunk.start : chunk.end] as view:
                 add_to(hasher, view, on_progress)
 
-        self._fetch_range(part, 0, part.length, into, arrived)
+        self._fetch_range(part, 0, part.length, into, hash_chunk)
         if hasher.hexdigest() != part.digest:
             raise DigestMismatch(
-                f"what {self} sent as part {part.digest} ({part.length} bytes) has the digest {hasher.hexdigest()}: "
-                "it is not used"
+                f"digest mismatch in a snapshot part from {self} ({part.length} bytes): expected {part.digest},"
+                f" got {hasher.hexdigest()}; discarding the data"
             )
 
     def read(self, part: StatePart, offset: int, into: memoryview) -> None:
@@ -142,58 +142,77 @@ class Puller(AbstractContextManager["Puller"]):
         self, part: StatePart, start: int, end: int, into: memoryview, arrived: Callable[[_Chunk], None]
     ) -> None:
         """Fetch a range of the part, several chunks at once. ``arrived`` gets the chunks in their order."""
-        chunks = [_Chunk(at, min(at + CHUNK_BYTES, end), at, start) for at in range(start, end, CHUNK_BYTES)]
+        chunks = [
+            _Chunk(start=offset, end=min(offset + CHUNK_BYTES, end), have=offset, base=start)
+            for offset in range(start, end, CHUNK_BYTES)
+        ]
+        if len(chunks) == 1:
+            arrived(self._fetch(part, into, chunks[0]))
+            return
+
         pool = ThreadPoolExecutor(STREAMS, "parts-pull")
         try:
-            for chunk in (pool.map if len(chunks) > 1 else map)(partial(self._fetch, part, into), chunks):
+            for chunk in pool.map(partial(self._fetch, part, into), chunks):
                 arrived(chunk)
         finally:
             pool.shutdown(cancel_futures=True)
 
     def _fetch(self, part: StatePart, into: memoryview, chunk: _Chunk) -> _Chunk:
-        useless = 0
-        end_s = time.monotonic() + self.limits.total_s
+        failed_attempts = 0
+        deadline_s = time.monotonic() + self.limits.total_s
         copy_address = self.copy_address
-        detour = ""
+        fallback_reason = ""
         while True:
-            before = chunk.have
-            left_s = self._left_s(part, end_s)
+            start_offset = chunk.have
+            remaining_s = self._left_s(part, deadline_s)
             try:
-                with self._connection(copy_address or self.address, left_s, may_reuse=not detour) as sock:
-                    self._receive(sock, part, into, end_s, chunk)
-                if detour:
-                    self.on_detour(detour)
+                with self._connection(copy_address or self.address, remaining_s, may_reuse=not fallback_reason) as sock:
+                    self._receive(sock, part, into, deadline_s, chunk)
+                if fallback_reason:
+                    self.on_detour(fallback_reason)
                 return chunk
             except (OSError, RecordError) as error:  # a new connection may work
-                useless = useless + 1 if chunk.have - before < _PROGRESS_BYTES else 0
-                if copy_address is not None and useless >= _COPY_NETWORK_TRIES:
-                    copy_address, detour = None, f"{copy_address}:{self.port} {_what_failed(error)}"
-                if useless >= self.limits.attempts:
-                    why = f"{self} {_what_failed(error)}, {useless} times in a row"
-                    raise TransferError(f"part {part.digest} could not be fetched: {why}") from None
-            self._closed.wait(min(_MAX_BACKOFF_S, _BACKOFF_S * 2**useless, self._left_s(part, end_s)))
+                if chunk.have - start_offset < _PROGRESS_BYTES:
+                    failed_attempts += 1
+                else:
+                    failed_attempts = 0
+                if copy_address is not None and failed_attempts >= _COPY_NETWORK_TRIES:
+                    fallback_reason = f"{copy_address}:{self.port} {_what_failed(error)}"
+                    copy_address = None
+                if failed_attempts >= self.limits.attempts:
+                    reason = f"{self} {_what_failed(error)}, {failed_attempts} times in a row"
+                    raise TransferError(f"snapshot part {part.digest} could not be fetched: {reason}") from None
+
+            backoff_s = min(_MAX_BACKOFF_S, _BACKOFF_S * 2**failed_attempts)
+            self._closed.wait(min(backoff_s, self._left_s(part, deadline_s)))
 
     def _left_s(self, part: StatePart, end_s: float) -> float:
         """Return the seconds that a chunk has left. Raises ``TransferError`` if there are none."""
-        left_s = end_s - time.monotonic()
-        if left_s <= 0:
-            what = f"the next {size_text(min(CHUNK_BYTES, part.length))} of part {part.digest}"
-            raise TransferError(f"{what} did not arrive from {self} within {self.limits.total_s:g} s")
-        return left_s
+        remaining_s = end_s - time.monotonic()
+        if remaining_s <= 0:
+            description = f"the next {size_text(min(CHUNK_BYTES, part.length))} of snapshot part {part.digest}"
+            raise TransferError(f"{description} did not arrive from {self} within {self.limits.total_s:g} s")
+        return remaining_s
 
     def _receive(self, sock: socket.socket, part: StatePart, into: memoryview, end_s: float, chunk: _Chunk) -> None:
         def receive(count: int) -> bytes:
             self._left_s(part, end_s)
             return sock.recv(count)
 
-        sock.sendall(pack(messages.GetPart(self.run_id, part.digest, chunk.have, chunk.end - chunk.have, self.is_copy)))
+        request = messages.GetPart(
+            self.run_id, part.digest, start=chunk.have, length=chunk.end - chunk.have, is_copy=self.is_copy
+        )
+        sock.sendall(pack(request))
         match read_message(receive, _MAX_MESSAGE_BYTES):
             case messages.PartFollows(part_length=part.length):
                 pass
             case messages.NoPart():
-                raise PartMissing(f"{self} has no part {part.digest}")
+                raise PartMissing(f"{self} does not have snapshot part {part.digest}")
             case answer:
-                raise TransferError(f"{self} does not send part {part.digest} of {part.length} bytes: {answer!r:.300}")
+                raise TransferError(
+                    f"expected snapshot part {part.digest} of {part.length} bytes from {self}, received {answer!r:.300}"
+                )
+
         while chunk.have < chunk.end:
             self._left_s(part, end_s)
             with into[chunk.have - chunk.base : chunk.end - chunk.base] as view:
@@ -203,28 +222,32 @@ class Puller(AbstractContextManager["Puller"]):
     def _connection(self, address: str, left_s: float, *, may_reuse: bool) -> Iterator[socket.socket]:
         """Lend a connection that ``close`` can end. It is kept for the next request unless there was an error."""
         timeout_s = min(self.limits.idle_s, left_s)
-        kept = self._kept() if may_reuse else None
-        try:
-            sock = kept or socket.create_connection((address, self.port), timeout=timeout_s)
-        except OSError as error:
-            raise _NotConnected(error) from error
+        sock = self._kept() if may_reuse else None
+        is_new = sock is None
+        if sock is None:
+            try:
+                sock = socket.create_connection((address, self.port), timeout=timeout_s)
+            except OSError as error:
+                raise _NotConnected(error) from error
+
         with self._lock:
             self._open.add(sock)
         try:
             if self._closed.is_set():
-                raise TransferError(f"pulling from {self} was ended")
-            if kept is None:
+                raise TransferError(f"the snapshot transfer from {self} was cancelled")
+            if is_new:
                 shake_hands(sock, PARTS, self.secret, timeout_s=timeout_s)
                 _prepare(sock, read_s=self.limits.idle_s, write_s=self.limits.idle_s)
             yield sock
         except BaseException as error:
             sock.close()
             if self._closed.is_set():
-                raise TransferError(f"pulling from {self} was ended") from error
+                raise TransferError(f"the snapshot transfer from {self} was cancelled") from error
             raise
         finally:
             with self._lock:
                 self._open.discard(sock)
+
         with self._lock:
             if self._closed.is_set():
                 sock.close()
@@ -308,11 +331,11 @@ class PartServer:
             while not self._closed.is_set():
                 self._answer(sock, read_message(sock.recv, _MAX_MESSAGE_BYTES))
         except NotTrusted as error:
-            self.log(f"refused to send parts: {error}")
+            self.log(f"refused to send snapshot data to an untrusted client: {error}")
         except (OSError, RecordError):
             pass  # the client notices it and tries again
         except Exception as error:
-            self.log(f"sending parts to another vault failed: {error!r:.300}")
+            self.log(f"failed to send snapshot data to another vault: {error!r:.300}")
         finally:
             with self._lock:
                 self.connections.discard(sock)
@@ -321,24 +344,28 @@ class PartServer:
 
     def _answer(self, sock: socket.socket, request: messages.VaultMessage) -> None:
         if not isinstance(request, messages.GetPart):
-            raise TransferError(f"expected a request for a part, received {request!r:.100}")
+            raise TransferError(f"expected a request for a snapshot part, received {request!r:.100}")
         if request.run_id != self.run_id:
-            why = f"this vault belongs to the run {self.run_id!r}, not to {request.run_id!r}"
-            sock.sendall(pack(messages.ClientRefused(why)))
+            reason = f"this vault belongs to the run {self.run_id!r}, not to {request.run_id!r}"
+            sock.sendall(pack(messages.ClientRefused(reason)))
             return
-        with self.contents.reading(request.digest) as place:
-            if place is None:
+
+        with self.contents.reading(request.digest) as location:
+            if location is None:
                 sock.sendall(pack(messages.NoPart()))
                 return
-            sock.sendall(pack(messages.PartFollows(place.part.length)), socket.MSG_MORE if request.length else 0)
+            flags = socket.MSG_MORE if request.length else 0
+            sock.sendall(pack(messages.PartFollows(location.part.length)), flags)
+
             offset = request.start
-            end = min(request.start + request.length, place.part.length)
+            end = min(request.start + request.length, location.part.length)
             while offset < end:
                 count = min(end - offset, _SEND_BYTES)
-                count = self.rate.take(count) if request.is_copy else count
-                sent = os.sendfile(sock.fileno(), place.segment.fd, offset, count)
+                if request.is_copy:
+                    count = self.rate.take(count)
+                sent = os.sendfile(sock.fileno(), location.segment.fd, offset, count)
                 if not sent:
-                    raise ConnectionError("the part became shorter while it was sent")
+                    raise ConnectionError("the snapshot part was truncated while it was being sent")
                 offset += sent
 
 
@@ -349,7 +376,9 @@ def _prepare(sock: socket.socket, *, read_s: float, write_s: float) -> None:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for option, seconds in ((socket.SO_RCVTIMEO, read_s), (socket.SO_SNDTIMEO, write_s)):
-            sock.setsockopt(socket.SOL_SOCKET, option, struct.pack("@ll", int(seconds), int(seconds % 1 * 1e6)))
+            microseconds = int(seconds % 1 * 1e6)
+            timeval = struct.pack("@ll", int(seconds), microseconds)
+            sock.setsockopt(socket.SOL_SOCKET, option, timeval)
 
 
 def _receive(sock: socket.socket, view: memoryview) -> int:
@@ -362,11 +391,11 @@ def _receive(sock: socket.socket, view: memoryview) -> int:
 
 def _what_failed(error: OSError | RecordError) -> str:
     if isinstance(error, _NotConnected):
-        return f"could not be connected ({error})"
+        return f"was unreachable ({error})"
     if isinstance(error, NotTrusted):
         return f"is not trusted ({error})"
     if isinstance(error, RecordError):
-        return f"sent bytes that are no message ({error})"
+        return f"sent an invalid message ({error})"
     if isinstance(error, BlockingIOError | TimeoutError):
-        return "neither sent nor read anything for too long"
-    return f"broke the connection ({error.strerror or error})"
+        return "timed out"
+    return f"dropped the connection ({error.strerror or error})"
