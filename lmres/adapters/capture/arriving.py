@@ -69,41 +69,44 @@ class Guess:
 
     @property
     def is_there(self) -> bool:
-        return all(part.is_there for part in self.readings)
+        return all(reading.is_there for reading in self.readings)
 
     def settle(self) -> bool:
         """Wait for the readings, and return whether the guess was right."""
-        is_right = all(self.confirms(part.wait()) for part in self.readings)
-        if not is_right:
+        is_confirmed = all(self.confirms(reading.wait()) for reading in self.readings)
+        if not is_confirmed:
             self.on_wrong()
-        return is_right
+        return is_confirmed
 
 
 class LateDigest:
     """The ``checksum`` of tensors of which some may be on a device. ``str`` waits for it. None is left out."""
 
     def __init__(self, tensors: Iterable[torch.Tensor | None]) -> None:
-        found = [each.detach() for each in tensors if each is not None]
-        self._known = checksum.on_host([each for each in found if each.is_cpu])
-        devices = dict.fromkeys(each.device for each in found if not each.is_cpu)
-        self._sums = [Arriving(checksum.on_device([each for each in found if each.device == at])) for at in devices]
+        detached = [tensor.detach() for tensor in tensors if tensor is not None]
+        self._known = checksum.on_host([tensor for tensor in detached if tensor.is_cpu])
+
+        self._sums: list[Arriving] = []
+        for device in dict.fromkeys(tensor.device for tensor in detached if not tensor.is_cpu):
+            device_tensors = [tensor for tensor in detached if tensor.device == device]
+            self._sums.append(Arriving(checksum.on_device(device_tensors)))
 
     @property
     def is_there(self) -> bool:
-        return all(each.is_there for each in self._sums)
+        return all(reading.is_there for reading in self._sums)
 
     def __str__(self) -> str:
-        return checksum.text(self._known, [each.wait() for each in self._sums])
+        return checksum.text(self._known, [reading.wait() for reading in self._sums])
 
 
 def largest(tensors: Iterable[torch.Tensor]) -> list[Arriving]:
     """Return values that are all finite if, and only if, all values of the tensors are."""
     floats = [stored(tensor) for tensor in tensors if tensor.is_floating_point() or tensor.is_complex()]
-    wide = [tensor for tensor in floats if tensor.element_size() > 1]
-    narrow = [tensor for tensor in floats if tensor.element_size() == 1]
+    wider_floats = [tensor for tensor in floats if tensor.element_size() > 1]
+    float8s = [tensor for tensor in floats if tensor.element_size() == 1]
     return [
-        *_reduced(wide, lambda batch: torch._foreach_norm(batch, math.inf)),
-        *_reduced(narrow, lambda batch: [extremes(tensor) for tensor in batch]),
+        *_reduced(wider_floats, lambda batch: torch._foreach_norm(batch, math.inf)),
+        *_reduced(float8s, lambda batch: [extremes(tensor) for tensor in batch]),
     ]
 
 
@@ -120,28 +123,34 @@ def any_bits(tensors: Iterable[torch.Tensor]) -> list[Arriving]:
 
 def checksums(tensors: Sequence[torch.Tensor]) -> list[Arriving]:
     """Return the numbers by which replicas are compared (``checksum``), in the order of these tensors of one device."""
-    return [Arriving(checksum.on_device(tensors[at : at + BATCH])) for at in range(0, len(tensors), BATCH)]
+    return [Arriving(checksum.on_device(tensors[start : start + BATCH])) for start in range(0, len(tensors), BATCH)]
 
 
 def _words(tensor: torch.Tensor) -> list[torch.Tensor]:
     """Return a tensor's memory as integers, of 64 bits where possible: sums of short ones are often equal by chance."""
-    whole = bits(stored(tensor))
-    whole = whole.permute(sorted(range(whole.dim()), key=whole.stride, reverse=True))
-    in_word = _WORD_BYTES // whole.element_size()
-    if not whole.is_contiguous() or whole.numel() < 2 * in_word:
-        return [whole]
-    flat = whole.view(-1)
-    begin = -int(flat.storage_offset()) % in_word
-    end = begin + (flat.numel() - begin) // in_word * in_word
+    integers = bits(stored(tensor))
+    integers = integers.permute(sorted(range(integers.dim()), key=integers.stride, reverse=True))
+    elements_per_word = _WORD_BYTES // integers.element_size()
+    if not integers.is_contiguous() or integers.numel() < 2 * elements_per_word:
+        return [integers]
+
+    flat = integers.view(-1)
+    begin = -int(flat.storage_offset()) % elements_per_word
+    end = begin + (flat.numel() - begin) // elements_per_word * elements_per_word
     return [flat[:begin], flat[begin:end].view(torch.int64), flat[end:]]
 
 
 def _reduced(
     tensors: Iterable[torch.Tensor], reduce: Callable[[list[torch.Tensor]], Sequence[torch.Tensor]]
 ) -> list[Arriving]:
-    alike: dict[tuple[torch.device, torch.dtype], list[torch.Tensor]] = {}
+    groups: dict[tuple[torch.device, torch.dtype], list[torch.Tensor]] = {}
     for tensor in tensors:
         if tensor.numel():
-            alike.setdefault((tensor.device, tensor.dtype), []).append(tensor)
-    batches = (group[at : at + BATCH] for group in alike.values() for at in range(0, len(group), BATCH))
-    return [Arriving(torch.stack(list(reduce(batch)))) for batch in batches]
+            groups.setdefault((tensor.device, tensor.dtype), []).append(tensor)
+
+    readings = []
+    for group in groups.values():
+        for start in range(0, len(group), BATCH):
+            batch = group[start : start + BATCH]
+            readings.append(Arriving(torch.stack(list(reduce(batch)))))
+    return readings

@@ -44,14 +44,17 @@ def text(host: str, fetched: Sequence[torch.Tensor]) -> str:
 
 def _number(tensor: torch.Tensor) -> torch.Tensor:
     values = bits(tensor)
-    values = values.permute(sorted(range(values.dim()), key=values.stride, reverse=True)).reshape(-1)
+    memory_order = sorted(range(values.dim()), key=values.stride, reverse=True)
+    values = values.permute(memory_order).reshape(-1)
+
     width = 1 << math.isqrt(values.numel()).bit_length()
     rows = values.numel() // width
     table = values[: rows * width].view(rows, width)
-    rest = values[rows * width :]
-    sums = torch.cat([table.sum(0, dtype=values.dtype), table.sum(1, dtype=values.dtype), rest]).long()
+    remainder = values[rows * width :]
+    sums = torch.cat([table.sum(0, dtype=values.dtype), table.sum(1, dtype=values.dtype), remainder]).long()
+
     sums.add_(torch.arange(1, len(sums) + 1, device=sums.device), alpha=_ODD[0])
-    low = torch.full((), _LOW_HALF, dtype=torch.int64, device=sums.device)
+    low_mask = torch.full((), _LOW_HALF, dtype=torch.int64, device=sums.device)
     for factor in _ODD[1:]:
-        sums.bitwise_xor_((sums >> 32).bitwise_and_(low)).mul_(factor)
-    return sums.bitwise_xor_((sums >> 32).bitwise_and_(low)).sum()
+        sums.bitwise_xor_((sums >> 32).bitwise_and_(low_mask)).mul_(factor)
+    return sums.bitwise_xor_((sums >> 32).bitwise_and_(low_mask)).sum()

@@ -71,23 +71,27 @@ class Collector:
         """
         try:
             with quiet():
-                fixed = self._fixed  # ``forget`` may be called at any moment
-                if fixed is None or not fixed.holders.are_unchanged(state):
-                    fixed = None
+                static_items = self._fixed  # ``forget`` may be called at any moment
+                if static_items is None or not static_items.holders.are_unchanged(state):
+                    static_items = None
                     self._fixed = None
-                    fixed = _Fixed(state)
+                    static_items = _Fixed(state)
+
                     # A weak reference to a parameter would keep ``Module.to`` from swapping it.
-                    on_device = (tensor for tensor, source in fixed.holders.sources if source.is_cuda)
+                    on_device = (tensor for tensor, source in static_items.holders.sources if source.is_cuda)
                     tensors = [tensor for tensor in on_device if not isinstance(tensor, torch.nn.Parameter)]
-                    before, self._found = self._found, list(map(weakref.ref, tensors))
-                    self._fixed = fixed if not tensors or _are(before, tensors) else None
+                    previous_refs = self._found
+                    self._found = list(map(weakref.ref, tensors))
+                    if not tensors or _are(previous_refs, tensors):
+                        self._fixed = static_items
+
                 are_zero = None if are_spent else lambda gradients: self._are_zero(gradients, guesses)
-                return _Changing(state, fixed, are_zero).collected()
+                return _Changing(state, static_items, are_zero).collected()
         except CaptureError:
             raise
-        except Exception as problem:
-            text = f"the training state cannot be captured: {type(problem).__name__}: {problem}"
-            raise CaptureError(text) from problem
+        except Exception as error:
+            message = f"the training state cannot be captured: {type(error).__name__}: {error}"
+            raise CaptureError(message) from error
 
     def _are_zero(self, gradients: list[torch.Tensor], guesses: list[Guess] | None) -> bool:
         """Return whether these gradients on a device are all zero. A program leaves them so at each boundary or at
@@ -117,8 +121,11 @@ class _Items:
         self.notes: dict[str, ItemNote] = {}
         self.sources: list[tuple[torch.Tensor, torch.Tensor]] = []
         self.has_subclasses = False
-        self._by_memory: dict[Hashable, str] = {} if before is None else dict(before._by_memory)
-        self._names: set[str] = set() if before is None else set(before._names)
+        self._by_memory: dict[Hashable, str] = {}
+        self._names: set[str] = set()
+        if before is not None:
+            self._by_memory = dict(before._by_memory)
+            self._names = set(before._names)
 
     def put(
         self,
@@ -133,31 +140,37 @@ class _Items:
         """Return the name of the item with this tensor's memory. Create the item if there is none."""
         source = first_part(tensor, where)
         self.sources.append((tensor, source))
-        part = core(source)
-        shape = part.shape
-        stride = part.stride()
-        if part.numel():
-            memory = (part.data_ptr(), shape, stride, part.dtype, part.device)
+        view = core(source)
+        shape = view.shape
+        stride = view.stride()
+        if view.numel():
+            memory_key = (view.data_ptr(), shape, stride, view.dtype, view.device)
         else:
-            memory = None
-        if (known := self._by_memory.get(memory)) is not None:
-            return known
+            memory_key = None
+        existing_name = self._by_memory.get(memory_key)
+        if existing_name is not None:
+            return existing_name
+
         while name in self._names:
             name += "'"
         self._names.add(name)
-        if memory is not None:
-            self._by_memory[memory] = name
+        if memory_key is not None:
+            self._by_memory[memory_key] = name
+
         note: ItemNote = {}
-        if type(tensor) not in (torch.Tensor, torch.nn.Parameter) and (spec := spec_of(tensor)) is not None:
-            note["shard"] = spec
-        if not part.is_contiguous():
+        if type(tensor) not in (torch.Tensor, torch.nn.Parameter):
+            spec = spec_of(tensor)
+            if spec is not None:
+                note["shard"] = spec
+        if not view.is_contiguous():
             note["stride"] = list(stride)
-        if part.is_cuda:
+        if view.is_cuda:
             note["device"] = "cuda"
-        self.items.append(Item(name=name, tensor=part, parameter=parameter, parts=parts, is_mask=is_mask))
+
+        self.items.append(Item(name=name, tensor=view, parameter=parameter, parts=parts, is_mask=is_mask))
         if (wrapper := wrapper_in(tensor)) is not None:
             self.has_subclasses = True
-            note["wrapper"] = subclasses.describe(wrapper, lambda key, each: self.put(f"{name}.{key}", each, where))
+            note["wrapper"] = subclasses.describe(wrapper, lambda key, inner: self.put(f"{name}.{key}", inner, where))
         if note:
             self.notes[name] = note
         return name
@@ -166,8 +179,9 @@ class _Items:
         """Return a value as JSON. Its tensors become items with names that begin with the prefix."""
         depth = len(path)
 
-        def put(tensor: torch.Tensor, found: Path) -> str:
-            return self.put(".".join([prefix, *(str(part) for part in found[depth:])]), tensor, spelled(found))
+        def put(tensor: torch.Tensor, tensor_path: Path) -> str:
+            name = ".".join([prefix, *map(str, tensor_path[depth:])])
+            return self.put(name, tensor, spelled(tensor_path))
 
         return encode(value, path, put, with_objects=with_objects)
 
@@ -180,9 +194,10 @@ class _Holders:
         self._has_subclasses = any(items.has_subclasses for items in found)
         self._roots = list(map(weakref.ref, state.roots))
         self._optimizers = list(map(weakref.ref, state.optimizers))
-        roots = set(map(id, state.roots))
-        self._inner = [module for root in state.roots for _, module in program.walk(root) if id(module) not in roots]
+        root_ids = set(map(id, state.roots))
+        self._inner = [module for root in state.roots for _, module in program.walk(root) if id(module) not in root_ids]
         self._steady = steady
+
         self._kept = self._held(state)  # they are kept alive, so that no id is reused
         self._ids = list(map(id, self._kept))
         self._locals = [source for _, source in self.sources]
@@ -202,23 +217,23 @@ class _Holders:
 
     def _held(self, state: TrainingState) -> list[object]:
         """Return all objects whose replacement would change the items."""
-        held: list[object] = []
+        objects: list[object] = []
         for module in [*state.roots, *self._inner]:
-            held += module._parameters.values()
-            held += module._buffers.values()
-            held += module._modules.values()
+            objects += module._parameters.values()
+            objects += module._buffers.values()
+            objects += module._modules.values()
         for optimizer in state.optimizers:
-            for settings in optimizer.param_groups:
-                held += settings["params"]
-                held.append(None)
-            held += optimizer.state.keys()
-            held += optimizer.state.values()
-        for values in self._steady:
-            held += values.values()
-        return held
+            for param_group in optimizer.param_groups:
+                objects += param_group["params"]
+                objects.append(None)
+            objects += optimizer.state.keys()
+            objects += optimizer.state.values()
+        for parameter_state in self._steady:
+            objects += parameter_state.values()
+        return objects
 
     def _memory(self) -> list[Hashable]:
-        return [(each.data_ptr(), each.shape, each.stride(), each.dtype) for each in self._locals]
+        return [(tensor.data_ptr(), tensor.shape, tensor.stride(), tensor.dtype) for tensor in self._locals]
 
 
 class _Fixed:
@@ -234,15 +249,18 @@ class _Fixed:
         """For each optimizer, the state that belongs to no parameter."""
         self._by_parameter: dict[int, str] = {}
         self._steady: list[dict[str, object]] = []
+
         shards = program.sharded_parameters(state.roots)
         self.roots = [self._root(index, root, shards) for index, root in enumerate(state.roots)]
         self.state_dicts = list(map(program.model_names, state.roots))
+
         optimizers = list(enumerate(state.optimizers))
         groups = [self._groups(index, optimizer) for index, optimizer in optimizers]  # before any state
         self.optimizers = [
             {"class": class_name(optimizer), "groups": groups[index], "state": self._states(index, optimizer)}
             for index, optimizer in optimizers
         ]
+
         self.items = tuple(self.shared.items)
         self.notes = self.shared.notes | self.buffers.notes
         self.with_extra_state = [
@@ -264,56 +282,70 @@ class _Fixed:
     def _root(self, index: int, root: torch.nn.Module, shards: dict[int, torch.Tensor]) -> Json:
         parameters = []
         buffers = []
-        its_parameters, its_buffers = program.named_tensors(root, shards)
-        for name, tensor in its_parameters.items():
-            item = self._parameter(f"r{index}.p.{name}", tensor, f"parameter '{name}' of root {index}")
+        named_parameters, named_buffers = program.named_tensors(root, shards)
+        for name, tensor in named_parameters.items():
+            item = self._parameter(f"r{index}.p.{name}", tensor, f"parameter '{name}' of model {index}")
             parameters.append([name, item])
-        for name, tensor in its_buffers.items():
-            buffers.append([name, self.buffers.put(f"r{index}.b.{name}", tensor, f"buffer '{name}' of root {index}")])
+        for name, tensor in named_buffers.items():
+            item = self.buffers.put(f"r{index}.b.{name}", tensor, f"buffer '{name}' of model {index}")
+            buffers.append([name, item])
         return {"class": class_name(root), "parameters": parameters, "buffers": buffers}
 
     def _groups(self, index: int, optimizer: torch.optim.Optimizer) -> list[list[str]]:
-        result: list[list[str]] = [[] for _ in optimizer.param_groups]
+        names_by_group: list[list[str]] = [[] for _ in optimizer.param_groups]
         for group, position, tensor in _stepped(optimizer):
             where = f"parameter {position} of group {group} of optimizer {index}"
-            result[group].append(self._parameter(f"o{index}.g{group}.p{position}", tensor, where))
-        return result
+            names_by_group[group].append(self._parameter(f"o{index}.g{group}.p{position}", tensor, where))
+        return names_by_group
 
     def _states(self, index: int, optimizer: torch.optim.Optimizer) -> Json:
         """Return the optimizer state that has only tensors. State with numbers in it is collected each time."""
         where = _name_of(index, optimizer)
-        fixed: list[Json] = []
-        changing = []
-        known = set()
+        static_states: list[Json] = []
+        dynamic_states = []
+        parameter_ids = set()
         for group, position, tensor in _stepped(optimizer):
             values = optimizer.state.get(tensor)
-            known.add(id(tensor))
+            parameter_ids.add(id(tensor))
             if not values:
                 continue
             if type(values) is dict and all(isinstance(value, _STEADY) for value in values.values()):
                 path = (where, f"group {group}", f"state of '{self._by_parameter[id(tensor)]}'")
-                fixed.append([group, position, self.shared.value(f"o{index}.g{group}.{position}", values, path)])
+                static_states.append(
+                    [group, position, self.shared.value(f"o{index}.g{group}.{position}", values, path)]
+                )
                 self._steady.append(values)
             else:
-                changing.append((group, position, tensor))
-        others = {key: value for key, value in optimizer.state.items() if not isinstance(key, torch.Tensor)}
+                dynamic_states.append((group, position, tensor))
+
+        global_state = {key: value for key, value in optimizer.state.items() if not isinstance(key, torch.Tensor)}
         for key, value in optimizer.state.items():
-            if isinstance(key, torch.Tensor) and id(key) not in known and (not isinstance(value, dict) or value):
-                raise CaptureError(f"{where} has state for a tensor of shape {list(key.shape)} that is in no group")
-        self.changing.append(changing)
-        self.others.append(others)
-        return fixed
+            if not isinstance(key, torch.Tensor) or id(key) in parameter_ids:
+                continue
+            is_empty = isinstance(value, dict) and not value
+            if not is_empty:
+                raise CaptureError(
+                    f"{where} has state for a tensor of shape {list(key.shape)} that is not in its param_groups"
+                )
+
+        self.changing.append(dynamic_states)
+        self.others.append(global_state)
+        return static_states
 
 
 def _are(references: Sequence[weakref.ref[object]], objects: Sequence[object]) -> bool:
     """Return whether these are references to exactly these objects."""
-    return len(references) == len(objects) and all(map(is_, [each() for each in references], objects))
+    return len(references) == len(objects) and all(map(is_, [reference() for reference in references], objects))
 
 
 def _stepped(optimizer: torch.optim.Optimizer) -> list[tuple[int, int, torch.Tensor]]:
     """Return each parameter with its group and its position."""
     groups = enumerate(optimizer.param_groups)
-    return [(group, at, tensor) for group, settings in groups for at, tensor in enumerate(settings["params"])]
+    return [
+        (group, position, tensor)
+        for group, param_group in groups
+        for position, tensor in enumerate(param_group["params"])
+    ]
 
 
 def _name_of(index: int, optimizer: torch.optim.Optimizer) -> str:
@@ -336,130 +368,158 @@ class _Changing:
 
     def collected(self) -> CollectedState:
         state = self._state
-        fixed = self._fixed
-        meta: dict[str, object] = {"format": FORMAT, "torch": str(torch.__version__)}
-        meta["roots"], meta["optimizers"], meta["items"] = fixed.roots, fixed.optimizers, fixed.notes
-        meta["state_dicts"] = fixed.state_dicts
+        static = self._fixed
+        meta: dict[str, object] = {
+            "format": FORMAT,
+            "torch": str(torch.__version__),
+            "roots": static.roots,
+            "optimizers": static.optimizers,
+            "items": static.notes,
+            "state_dicts": static.state_dicts,
+        }
+
         optimizers = list(enumerate(state.optimizers))
         meta["settings"] = [self._settings(index, optimizer) for index, optimizer in optimizers]
         meta["changing"] = [self._changing(index, optimizer) for index, optimizer in optimizers]
         meta["others"] = [
-            self._shared.value(f"o{index}.others", fixed.others[index], (_name_of(index, optimizer), "state"))
+            self._shared.value(f"o{index}.others", static.others[index], (_name_of(index, optimizer), "state"))
             for index, optimizer in optimizers
         ]
+
         meta["grads"] = self._gradients()
         meta["schedulers"] = [self._scheduler(index, scheduler) for index, scheduler in enumerate(state.schedulers)]
         meta["scalers"] = [self._scaler(index, scaler) for index, scaler in enumerate(state.scalers)]
         meta["generators"] = [
-            [made.device.type, self._own.put(f"g{index}", made.get_state(), f"generator {index}")]
-            for index, made in enumerate(state.generators)
+            [generator.device.type, self._own.put(f"g{index}", generator.get_state(), f"generator {index}")]
+            for index, generator in enumerate(state.generators)
         ]
+
         meta["extra_tensors"] = [
             [name, self._own.put(f"x.{name}", tensor, f"extra tensor '{name}'", parts=state.parts.get(name, ()))]
             for name, tensor in state.extra_tensors.items()
         ]
-        meta["states"] = [[name, self._added(name, added)] for name, added in state.states.items()]
+        meta["states"] = [[name, self._added(name, user_state)] for name, user_state in state.states.items()]
         meta["extra_states"] = [
-            self._extra_state(at, prefix, module()) for at, prefix, module in fixed.with_extra_state
+            self._extra_state(root_index, prefix, module_ref())
+            for root_index, prefix, module_ref in static.with_extra_state
         ]
         try:
             json.dumps(state.extra, allow_nan=False)
-        except (TypeError, ValueError, RecursionError) as problem:
-            raise CaptureError(f"the extra values are not valid JSON: {problem}") from problem
+        except (TypeError, ValueError, RecursionError) as error:
+            raise CaptureError(f"the extra values are not valid JSON: {error}") from error
         meta["extra"] = state.extra
+
         meta["rng"] = self._rng()
         meta["changing_items"] = self._shared.notes | self._own.notes
-        shared = fixed.items + tuple(self._shared.items)
-        own = (*fixed.buffers.items, *self._own.items)
-        return CollectedState(meta=meta, shared=shared, own=own)
+        shared = static.items + tuple(self._shared.items)
+        rank_local = (*static.buffers.items, *self._own.items)
+        return CollectedState(meta=meta, shared=shared, own=rank_local)
 
     def _settings(self, index: int, optimizer: torch.optim.Optimizer) -> Json:
-        result = []
-        for group, settings in enumerate(optimizer.param_groups):
-            values = {key: value for key, value in settings.items() if key != "params" and not program.is_code(value)}
-            result.append(self._own.value(f"o{index}.g{group}", values, (_name_of(index, optimizer), f"group {group}")))
-        return result
+        encoded_groups = []
+        for group, param_group in enumerate(optimizer.param_groups):
+            values = {
+                key: value for key, value in param_group.items() if key != "params" and not program.is_code(value)
+            }
+            path = (_name_of(index, optimizer), f"group {group}")
+            encoded_groups.append(self._own.value(f"o{index}.g{group}", values, path))
+        return encoded_groups
 
     def _changing(self, index: int, optimizer: torch.optim.Optimizer) -> Json:
-        result = []
-        for group, at, tensor in self._fixed.changing[index]:
-            path = (_name_of(index, optimizer), f"group {group}", f"state of parameter {at}")
-            value = self._shared.value(f"o{index}.g{group}.{at}", optimizer.state[tensor], path, with_objects=True)
-            result.append([group, at, value])
-        return result
+        encoded_states = []
+        for group, position, tensor in self._fixed.changing[index]:
+            path = (_name_of(index, optimizer), f"group {group}", f"state of parameter {position}")
+            value = self._shared.value(
+                f"o{index}.g{group}.{position}", optimizer.state[tensor], path, with_objects=True
+            )
+            encoded_states.append([group, position, value])
+        return encoded_states
 
     def _gradients(self) -> Json:
         gradients: dict[str, Json] = {}
         on_device: list[tuple[str, torch.Tensor, str]] = []
         for item, tensor in self._fixed.parameters:
-            gradient = tensor.grad if tensor.is_leaf else None
+            if not tensor.is_leaf:
+                continue
+            gradient = tensor.grad
             if gradient is None:
                 continue
+
             where = f"the gradient of '{item}'"
             if gradient.layout is torch.sparse_coo:  # of an embedding
                 indices = self._own.put(f"grad.{item}.indices", gradient._indices(), where)
                 values = self._own.put(f"grad.{item}.values", gradient._values(), where)
                 gradients[item] = [indices, values, gradient.is_coalesced()]
                 continue
+
             # None means a zero gradient with the same layout as its parameter.
             gradients[item] = None
-            is_alike = spec_of(gradient) == spec_of(tensor) and wrapper_in(gradient) is None
-            part = first_part(gradient, where)
-            if is_alike and self._are_zero is None:
+            has_same_layout = spec_of(gradient) == spec_of(tensor) and wrapper_in(gradient) is None
+            local_gradient = first_part(gradient, where)
+            if has_same_layout and self._are_zero is None:
                 continue
-            if is_alike and part.is_cuda:
+            if has_same_layout and local_gradient.is_cuda:
                 on_device.append((item, gradient, where))
-            elif not is_alike or not is_zero(part):
+            elif not has_same_layout or not is_zero(local_gradient):
                 gradients[item] = self._own.put(f"grad.{item}", gradient, where)
-        parts = [first_part(gradient, where) for _, gradient, where in on_device]
-        if parts and self._are_zero and not self._are_zero(parts):
-            gradients |= {item: self._own.put(f"grad.{item}", gradient, where) for item, gradient, where in on_device}
+
+        device_gradients = [first_part(gradient, where) for _, gradient, where in on_device]
+        if device_gradients and self._are_zero and not self._are_zero(device_gradients):
+            for item, gradient, where in on_device:
+                gradients[item] = self._own.put(f"grad.{item}", gradient, where)
         return gradients
 
     def _scheduler(self, index: int, scheduler: torch.optim.lr_scheduler.LRScheduler) -> Json:
-        what = f"scheduler {index} ({class_name(scheduler)})"
+        label = f"scheduler {index} ({class_name(scheduler)})"
         state = program.without_code(scheduler.state_dict())
-        return {"class": class_name(scheduler), "state": self._own.value(f"s{index}", state, (what,))}
+        return {"class": class_name(scheduler), "state": self._own.value(f"s{index}", state, (label,))}
 
     def _scaler(self, index: int, scaler: torch.amp.GradScaler) -> Json:
-        what = f"gradient scaler {index}"
-        for stages in getattr(scaler, "_per_optimizer_states", {}).values():
-            stage = getattr(stages.get("stage"), "name", "READY")
-            if stage != "READY" or stages.get("found_inf_per_device"):
-                raise CaptureError(f"{what} is between 'unscale_' and 'update' ({stage}); capture after 'update'")
+        label = f"gradient scaler {index}"
+        for optimizer_state in getattr(scaler, "_per_optimizer_states", {}).values():
+            stage = getattr(optimizer_state.get("stage"), "name", "READY")
+            if stage != "READY" or optimizer_state.get("found_inf_per_device"):
+                raise CaptureError(f"{label} is between 'unscale_' and 'update' ({stage}); capture after 'update'")
         values = {key: getattr(scaler, key, None) for key in (*SCALER_VALUES, *SCALER_TENSORS)}
         values["_enabled"] = scaler.is_enabled()
-        return {"class": class_name(scaler), "state": self._own.value(f"a{index}", values, (what,))}
+        return {"class": class_name(scaler), "state": self._own.value(f"a{index}", values, (label,))}
 
     def _added(self, name: str, added: object) -> Json:
-        path = (f"state '{name}'",)
+        where = f"state '{name}'"
         if isinstance(added, torch.Tensor):
-            return self._own.value(f"u.{name}", added, path)
+            return self._own.value(f"u.{name}", added, (where,))
+
         state_dict: Callable[[], object] | None = getattr(added, "state_dict", None)
         if not callable(state_dict) or not callable(getattr(added, "load_state_dict", None)):
             raise UnsupportedState(
-                f"{path[0]} is a {class_name(added)}; add a tensor, or an object with state_dict and load_state_dict"
+                f"{where} is a {class_name(added)}; add a tensor, or an object with state_dict and load_state_dict"
             )
-        return self._own.value(f"u.{name}", state_dict(), path)
+        return self._own.value(f"u.{name}", state_dict(), (where,))
 
     def _extra_state(self, index: int, prefix: str, module: torch.nn.Module) -> Json:
         """Return the root, the prefix, the value, and why there is none."""
-        where = f"the extra state of '{prefix[:-1]}' in root {index}"
+        where = f"the extra state of '{prefix[:-1]}' in model {index}"
         try:
             value = module.get_extra_state()
             return [index, prefix, self._own.value(f"r{index}.e.{prefix}_extra_state", value, (where,)), ""]
         except Exception as error:  # the weights matter more
             pass_on(error)
-            return [index, prefix, None, str(error) if isinstance(error, CaptureError) else f"{where}: {error!r:.200}"]
+            if isinstance(error, CaptureError):
+                reason = str(error)
+            else:
+                reason = f"{where}: {error!r:.200}"
+            return [index, prefix, None, reason]
 
     def _rng(self) -> Json:
         state = get_rng()
-        if isinstance(state[2], dict):
+        _, _, numpy_state = state
+        if isinstance(numpy_state, dict):
             raise CaptureError("NumPy's global generator cannot be captured: only the type MT19937 is supported")
+
         packed = torch.frombuffer(bytearray(pack(state)), dtype=torch.uint8)
         devices = devices_in_use(item.tensor for item in self._fixed.items)
-        cuda = [(index, torch.cuda.default_generators[index].get_state()) for index in devices]
+        cuda_states = [(index, torch.cuda.default_generators[index].get_state()) for index in devices]
         return {
             "cpu": self._own.put("rng.cpu", packed, "rng"),
-            "cuda": [[index, self._own.put(f"rng.cuda{index}", value, "rng")] for index, value in cuda],
+            "cuda": [[index, self._own.put(f"rng.cuda{index}", value, "rng")] for index, value in cuda_states],
         }

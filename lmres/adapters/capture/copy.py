@@ -103,28 +103,32 @@ class Copier:
         The previous copy must be finished. Without ``stores_shared`` a replica stores that part: it is only checked,
         and ``shared`` is not used. ``wants_checksum``: compute its checksum also if it is stored.
         """
-        began = time.perf_counter()
+        start_s = time.perf_counter()
         if self._pending is not None and not self._pending.finished:
-            raise CaptureError("the previous copy is not finished")
+            raise CaptureError("the previous snapshot copy is not finished")
         if (stores_shared and len(shared) < layout.shared_bytes) or len(own) < layout.own_bytes:
             raise CaptureError(
-                f"the vault's memory has {len(shared)} and {len(own)} bytes, but the state needs"
+                f"the snapshot buffers are too small: they have {len(shared)} and {len(own)} bytes, but the state needs"
                 f" {layout.shared_bytes} and {layout.own_bytes}"
             )
-        is_due = self._copies % FULL_CHECK_EVERY == 0 or began >= self._checked_s + FULL_CHECK_S
-        full_check = is_due and not self.blocking
-        self._copies = self._copies + 1
-        self._checked_s = began if is_due else self._checked_s
-        duties = Duties(
+
+        is_check_due = self._copies % FULL_CHECK_EVERY == 0 or start_s >= self._checked_s + FULL_CHECK_S
+        full_check = is_check_due and not self.blocking
+        self._copies += 1
+        if is_check_due:
+            self._checked_s = start_s
+        options = Duties(
             stores_shared=stores_shared, checksum=wants_checksum or not stores_shared, full_check=full_check
         )
+
         try:
             with quiet():
-                self._pending = pending = self._begin(collected, layout, shared, own, duties)
+                pending = self._begin(collected, layout, shared, own, options)
+                self._pending = pending
                 pending.launch()
-        except (RuntimeError, TypeError, ValueError, BufferError, MemoryError) as problem:
-            raise CaptureError(f"the state could not be copied: {problem}") from problem
-        pending.blocking_s = time.perf_counter() - began
+        except (RuntimeError, TypeError, ValueError, BufferError, MemoryError) as error:
+            raise CaptureError(f"the state could not be copied: {error}") from error
+        pending.blocking_s = time.perf_counter() - start_s
         return pending
 
     def _begin(
@@ -133,27 +137,45 @@ class Copier:
         """Copy what may change at any moment, and return the rest of the work."""
         own[: len(layout.header)] = layout.header
         own_views = self._views_of(own, collected.own, layout.own_offsets)
+
         items = tuple(map(_steady, collected.shared))
         offsets = layout.shared_offsets
-        views = self._views_of(shared, items, offsets) if duties.stores_shared else [item.tensor for item in items]
-        order = sorted(range(len(items)), key=offsets.__getitem__) if duties.checksum else range(len(items))
-        here, there = _by_device((items[index], views[index]) for index in order if not items[index].is_fleeting)
-        fleeting = [pair for pair in zip(items, views, strict=True) if pair[0].is_fleeting]
-        own_here, own_there = _by_device([*zip(collected.own, own_views, strict=True), *fleeting])
-        items = tuple(item for item in items if not item.is_fleeting) if fleeting else items
-        pins = {at: self._pinned(at, own, shared) for at in there | own_there}
-        devices = [
-            DeviceCopy(self._stream(at), pins[at], own=own_there.get(at, ()), shared=there.get(at, ()), duties=duties)
-            for at in pins
+        if duties.stores_shared:
+            views = self._views_of(shared, items, offsets)
+        else:
+            views = [item.tensor for item in items]
+
+        order: Sequence[int] = range(len(items))
+        if duties.checksum:
+            order = sorted(order, key=offsets.__getitem__)
+        deferred = ((items[index], views[index]) for index in order if not items[index].is_fleeting)
+        deferred_on_host, deferred_by_device = _by_device(deferred)
+
+        volatile = [(item, view) for item, view in zip(items, views, strict=True) if item.is_fleeting]
+        immediate_on_host, immediate_by_device = _by_device([*zip(collected.own, own_views, strict=True), *volatile])
+        if volatile:
+            items = tuple(item for item in items if not item.is_fleeting)
+
+        pins = {device: self._pinned(device, own, shared) for device in deferred_by_device | immediate_by_device}
+        device_copies = [
+            DeviceCopy(
+                self._stream(device),
+                pins[device],
+                own=immediate_by_device.get(device, ()),
+                shared=deferred_by_device.get(device, ()),
+                duties=duties,
+            )
+            for device in pins
         ]
-        _copy([view for _, view in own_here], [item.tensor for item, _ in own_here])
-        return PendingCopy(self, items, here, devices, duties)
+        _copy([view for _, view in immediate_on_host], [item.tensor for item, _ in immediate_on_host])
+        return PendingCopy(self, items, deferred_on_host, device_copies, duties)
 
     def prepare_for(self, collected: CollectedState) -> None:
         """Note whether the state is on a device. If so, ``keep`` pins memories before their first copy."""
-        items = (*collected.shared, *collected.own)
-        if (device := next((item.tensor.device for item in items if item.tensor.is_cuda), None)) is not None:
-            self._pinned(device)
+        for item in (*collected.shared, *collected.own):
+            if item.tensor.is_cuda:
+                self._pinned(item.tensor.device)
+                return
 
     def _pinned(self, device: torch.device, *memories: memoryview) -> Pins:
         if self._pins is None:
@@ -171,10 +193,10 @@ class Copier:
         """Note that these are all memories that later copies will use: pin them now, and release the others. No copy
         may be in progress."""
         self._kept = memories
-        places = [place_of(memory) for memory in memories if memory.nbytes]
-        self._views = {place: views for place, views in self._views.items() if place in places}
+        regions = [place_of(buffer) for buffer in memories if buffer.nbytes]
+        self._views = {region: views for region, views in self._views.items() if region in regions}
         if self._pins is not None:
-            self._pins.keep(places)
+            self._pins.keep(regions)
             self._pins.add(memories)
 
     def _wait_for_threads(self) -> None:
@@ -189,24 +211,32 @@ class Copier:
         takes longer than a small copy."""
         if not memory.nbytes:
             return [torch.empty_like(item.tensor) for item in items]
+
         flat = torch.frombuffer(memory, dtype=torch.uint8)
-        place = (flat.data_ptr(), flat.numel())
-        known = self._views.get(place)
+        region = (flat.data_ptr(), flat.numel())
+        cached = self._views.get(region)
         tensors = [item.tensor for item in items]
-        wanted = [(at, t.dtype, t.shape, t.device) for at, t in zip(offsets, tensors, strict=True)]
-        if known is not None and known[0] == wanted:
-            return known[1]
-        typed: dict[torch.dtype, torch.Tensor] = {}
+        specs = [
+            (offset, tensor.dtype, tensor.shape, tensor.device) for offset, tensor in zip(offsets, tensors, strict=True)
+        ]
+        if cached is not None:
+            cached_specs, cached_views = cached
+            if cached_specs == specs:
+                return cached_views
+
+        by_dtype: dict[torch.dtype, torch.Tensor] = {}
         views = []
-        for tensor, at in zip(tensors, offsets, strict=True):
+        for tensor, offset in zip(tensors, offsets, strict=True):
             dtype = tensor.dtype
             size = tensor.element_size()
-            if dtype not in typed:
-                typed[dtype] = flat[: flat.numel() // size * size].view(dtype)
-            views.append(typed[dtype].as_strided(tensor.shape, contiguous(tensor.shape), at // size))
-        if known is None and len(self._views) >= MAX_MEMORIES:
-            del self._views[next(iter(self._views))]
-        self._views[place] = (wanted, views)
+            if dtype not in by_dtype:
+                by_dtype[dtype] = flat[: flat.numel() // size * size].view(dtype)
+            views.append(by_dtype[dtype].as_strided(tensor.shape, contiguous(tensor.shape), offset // size))
+
+        if cached is None and len(self._views) >= MAX_MEMORIES:
+            oldest = next(iter(self._views))
+            del self._views[oldest]
+        self._views[region] = (specs, views)
         return views
 
     def abandon(self) -> None:
@@ -221,8 +251,14 @@ class Copier:
 
     def forget_soon(self) -> None:
         """Let the threads drop all references to the memories, as soon as they have ended their copies."""
-        pending, self._pending, self._views, self._kept = self._pending, None, {}, ()
-        released = self.thread.submit(pending.let_go) if pending is not None else None
+        pending = self._pending
+        self._pending = None
+        self._views = {}
+        self._kept = ()
+
+        released = None
+        if pending is not None:
+            released = self.thread.submit(pending.let_go)
         if self._pins is not None:
             self._pins.keep((), after=released)
 
@@ -237,20 +273,23 @@ def _steady(item: Item) -> Item:
 
 def _by_device(copies: Iterable[ItemCopy]) -> tuple[list[ItemCopy], dict[torch.device, list[ItemCopy]]]:
     """Return the copies from the host, and those from each device."""
-    here: list[ItemCopy] = []
-    there: dict[torch.device, list[ItemCopy]] = {}
+    host_copies: list[ItemCopy] = []
+    device_copies: dict[torch.device, list[ItemCopy]] = {}
     for item, view in copies:
         source = item.parts[0] if item.parts else item.tensor
-        (there.setdefault(source.device, []) if source.is_cuda else here).append((item, view))
-    return here, there
+        if source.is_cuda:
+            device_copies.setdefault(source.device, []).append((item, view))
+        else:
+            host_copies.append((item, view))
+    return host_copies, device_copies
 
 
 def contiguous(shape: Sequence[int]) -> tuple[int, ...]:
     strides = []
-    step = 1
+    stride = 1
     for size in reversed(shape):
-        strides.append(step)
-        step *= max(size, 1)
+        strides.append(stride)
+        stride *= max(size, 1)
     return tuple(reversed(strides))
 
 
@@ -290,7 +329,7 @@ class PendingCopy:
             self._copy_here()
         else:
             parameters = [item.tensor for item, _ in self._here if item.parameter and item.tensor.numel()]
-            self._sample = [bits(sample_of(each)) for each in spread(parameters)]
+            self._sample = [bits(sample_of(tensor)) for tensor in spread(parameters)]
             self._values_at_start = self._read_values()
         self._thread = self._copier.thread.submit(self._run, copies=not blocking)
         if blocking:
@@ -311,7 +350,7 @@ class PendingCopy:
 
     def _run(self, *, copies: bool) -> None:
         """Copy in the thread. ``copies``: also the tensors that are not on a device."""
-        began = time.thread_time()
+        start_s = time.thread_time()
         with quiet():
             for device in self._devices:
                 device.queue(self._hurry)
@@ -321,36 +360,42 @@ class PendingCopy:
                 self._checksum = checksum.on_host([view for _, view in self._here])
             self._finite = all(is_finite(view) for item, view in self._here if item.parameter)
             self._all_finite = self._finite and all(is_finite(view) for item, view in self._here if not item.parameter)
-        self._beside_s = time.thread_time() - began
+        self._beside_s = time.thread_time() - start_s
 
     @property
     def done(self) -> bool:
         """Return whether ``finish`` would return without waiting."""
-        return (self._thread is None or self._thread.done()) and all(device.done for device in self._devices)
+        if self._thread is not None and not self._thread.done():
+            return False
+        return all(device.done for device in self._devices)
 
     @property
     def can_finish_early(self) -> bool:
         """Return whether it is ``done``, and need not stay open until the step. One from the host stays open, so that a
         resume has a step to repeat: only there do equal weights prove it."""
-        return (bool(self._devices) or self._copier.blocking) and not self._duties.full_check and self.done
+        if not self._devices and not self._copier.blocking:
+            return False
+        return not self._duties.full_check and self.done
 
     def before_step(self) -> None:
         """Check the copy, and return when the parameters may change. On CUDA the stream waits, not this thread."""
         if self._torn is not None:
             return
-        began = time.perf_counter()
+
+        start_s = time.perf_counter()
         self.join()
         try:
             with quiet():
                 for device in self._devices:
                     device.hold_back()
                 self._torn = self._check()
-        except RuntimeError as problem:
-            self._error = problem
-            self._torn = str(problem)
+        except RuntimeError as error:
+            self._error = error
+            self._torn = str(error)
+
         self._items = ()  # the step may replace these tensors, and need their memory
         self._sample = []
-        self.blocking_s += time.perf_counter() - began
+        self.blocking_s += time.perf_counter() - start_s
 
     def finish(self) -> CopyResult:
         """Wait for the end. After a torn copy, the copier copies everything at once. Raises CaptureError."""
@@ -359,20 +404,25 @@ class PendingCopy:
         try:
             with quiet():
                 checks = [device.finish() for device in self._devices]
-        except RuntimeError as problem:
-            self._error = self._error or problem
+        except RuntimeError as error:
+            self._error = self._error or error
         self.let_go()
         if self._error is not None:
             raise CaptureError(f"the state could not be copied: {self._error}") from self._error
-        torn = self._torn or ("" if all(each.same for each in checks) else f"a tensor on a device {UNTRACKED}")
-        self._copier.blocking |= bool(torn)
-        finite = self._finite and all(each.parameters_finite for each in checks)
-        checksums = [part for each in checks for part in each.checksums]
+
+        torn_reason = self._torn or ""
+        if not torn_reason and not all(check.same for check in checks):
+            torn_reason = f"a tensor on a device {UNTRACKED}"
+        if torn_reason:
+            self._copier.blocking = True
+
+        finite = self._finite and all(check.parameters_finite for check in checks)
+        checksums = [part for check in checks for part in check.checksums]
         return CopyResult(
-            torn=torn,
+            torn=torn_reason,
             finite=finite,
-            all_finite=finite and self._all_finite and all(each.others_finite for each in checks),
-            blocking_ms=self.blocking_s * 1000 + sum(each.waited_ms for each in checks),
+            all_finite=finite and self._all_finite and all(check.others_finite for check in checks),
+            blocking_ms=self.blocking_s * 1000 + sum(check.waited_ms for check in checks),
             beside_s=self._beside_s,
             checksum=checksum.text(self._checksum, checksums) if self._duties.checksum else "",
         )
@@ -386,11 +436,12 @@ class PendingCopy:
         self._items = ()
         self._here = []
         self._sample = []
+
         try:
             for device in devices:
                 device.wait()
-        except RuntimeError as problem:  # the device has failed, and so writes no more
-            self._error = self._error or problem
+        except RuntimeError as error:  # the device has failed, and so writes no more
+            self._error = self._error or error
 
     def join(self) -> None:
         """Wait for the thread, which no longer waits for a device."""
@@ -401,10 +452,11 @@ class PendingCopy:
     def _check(self) -> str:
         versions = _versions([item.tensor for item in self._items])
         if versions != self._versions:
-            moved = next(index for index, version in enumerate(versions) if version != self._versions[index])
-            return f"'{self._items[moved].name}' changed during the copy, before the optimizer step"
+            changed = next(index for index, version in enumerate(versions) if version != self._versions[index])
+            return f"'{self._items[changed].name}' changed during the copy, before the optimizer step"
         if self._values_at_start is not None and self._read_values() != self._values_at_start:
             return f"a tensor {UNTRACKED}"
+
         if self._duties.full_check and self._error is None:  # a change may have been undone again
             if not self._duties.stores_shared:
                 if self._checksum == self._values_at_start:

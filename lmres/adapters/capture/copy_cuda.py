@@ -69,14 +69,18 @@ class DeviceCopy:
         self._views = [view for _, view in shared] if duties.stores_shared else []
         self._sources = [item.tensor.detach() for item, _ in shared]  # they keep the memory if ``.data`` is replaced
         self._is_parameter = [item.parameter for item, _ in shared]
-        self._largest: list[list[Arriving]] = [[], []]
+        self._parameter_extremes: list[Arriving] = []
+        self._other_extremes: list[Arriving] = []
         self._checksums: list[Arriving] = []
         self._copied: cuda.Event | None = None
         self._held: cuda.Event | None = None
+        self._sums: list[list[Arriving]] = []
+
         views = [view for item, view in own if not item.parts]
         sources = [item.tensor for item, _ in own if not item.parts]
         self._piece_bytes = piece_bytes([*sources, *self._sources])
         pins.reach([view for _, view in own])
+
         with cuda.device(self._device):
             self._started = self._event()
             copy_all(views, sources, most_bytes=self._piece_bytes, non_blocking=True)
@@ -84,7 +88,8 @@ class DeviceCopy:
                 if item.parts:
                     stack_into(view, item.parts, most_bytes=self._piece_bytes, non_blocking=True)
             self._begun = self._event()
-            self._sums = [arriving.sums(self._sources)] if duties.full_check else []
+            if duties.full_check:
+                self._sums.append(arriving.sums(self._sources))
 
     def queue(self, hurry: threading.Event) -> None:
         """Queue the checks and the copies of the shared part. Once ``hurry`` is set, do not wait for the device."""
@@ -93,14 +98,17 @@ class DeviceCopy:
             try:
                 if self._duties.checksum:
                     self._checksums = arriving.checksums(self._sources)
-                kinds = list(zip(self._sources, self._is_parameter, strict=True))
-                self._largest = [arriving.largest(t for t, kind in kinds if kind is each) for each in (True, False)]
-                rounds = in_rounds(self._views, self._sources) if self._duties.stores_shared else ()
-                for number, (views, sources) in enumerate(rounds):
-                    self._pins.reach(views, hurry.wait)
-                    if number:
-                        self._await_stream(hurry)
-                    copy_all(views, sources, most_bytes=self._piece_bytes, non_blocking=True)
+                flagged = list(zip(self._sources, self._is_parameter, strict=True))
+                self._parameter_extremes = arriving.largest(tensor for tensor, is_parameter in flagged if is_parameter)
+                self._other_extremes = arriving.largest(tensor for tensor, is_parameter in flagged if not is_parameter)
+
+                if self._duties.stores_shared:
+                    for index, (views, sources) in enumerate(in_rounds(self._views, self._sources)):
+                        self._pins.reach(views, hurry.wait)
+                        if index > 0:
+                            self._await_stream(hurry)
+                        copy_all(views, sources, most_bytes=self._piece_bytes, non_blocking=True)
+
                 if self._sums:
                     self._await_stream(hurry)
                     self._sums.append(arriving.sums(self._sources))
@@ -121,33 +129,40 @@ class DeviceCopy:
     def done(self) -> bool:
         """Return whether ``finish`` would return without waiting."""
         is_copied = self._copied is None or self._copied.query()
-        return is_copied and all(part.is_there for each in self._sums for part in each[-1:])
+        return is_copied and all(readings[-1].is_there for readings in self._sums if readings)
 
     def wait(self) -> None:
         """Wait until the device no longer writes to the vault's memory."""
-        last = self._begun if self._copied is None else self._copied
-        if not last.query():
-            last.synchronize()
+        last_event = self._begun if self._copied is None else self._copied
+        if not last_event.query():
+            last_event.synchronize()
 
     def finish(self) -> DeviceChecks:
         """Wait for the end and return the results."""
         self.wait()
-        parameters, others = (all(is_finite(part.wait()) for part in each) for each in self._largest)
-        sums = [[part.wait() for part in each] for each in self._sums]
+        parameters_finite = all(is_finite(reading.wait()) for reading in self._parameter_extremes)
+        others_finite = all(is_finite(reading.wait()) for reading in self._other_extremes)
+        sums = [[reading.wait() for reading in readings] for readings in self._sums]
+
         waited_ms = float(self._started.elapsed_time(self._begun))
         if self._held is not None and self._held.query():  # else the copies have ended before the stream gets there
             waited_ms += max(0.0, float(self._held.elapsed_time(self._copied)))
-        same = all(all(map(torch.equal, sums[0], later)) for later in sums[1:])
-        checksums = [part.wait() for part in self._checksums]
+
+        is_unchanged = all(all(map(torch.equal, sums[0], later_sums)) for later_sums in sums[1:])
+        checksums = [reading.wait() for reading in self._checksums]
         return DeviceChecks(
-            parameters_finite=parameters, others_finite=others, same=same, waited_ms=waited_ms, checksums=checksums
+            parameters_finite=parameters_finite,
+            others_finite=others_finite,
+            same=is_unchanged,
+            waited_ms=waited_ms,
+            checksums=checksums,
         )
 
     def _await_stream(self, hurry: threading.Event) -> None:
         event = self._event()
-        end_s = time.monotonic() + PATIENCE_S
+        deadline_s = time.monotonic() + PATIENCE_S
         while not event.query() and not hurry.wait(POLL_S):
-            if time.monotonic() > end_s:
+            if time.monotonic() > deadline_s:
                 hurry.set()
 
     def _event(self) -> cuda.Event:

@@ -43,40 +43,59 @@ class Sample:
             shards = sharded_parameters(roots)
             modules = [module for root in roots for _, module in walk(root)]
             parameters = [
-                (m._parameters, *pair) for m in modules for pair in m._parameters.items() if pair[1] is not None
+                (module._parameters, name, tensor)
+                for module in modules
+                for name, tensor in module._parameters.items()
+                if tensor is not None
             ]
-            buffers = [(m._buffers, *pair) for m in modules for pair in m._buffers.items() if _is_sampled(pair[1])]
-            others = [(beside, *pair) for pair in (beside or {}).items() if _is_sampled(pair[1])]
-            kinds = [parameters] if beside is None else [parameters, buffers, others]
-            self._places = [each for kind in kinds for each in spread(kind)]
-            parts = [core(first_part(shards.get(id(t), t), "a parameter")) for _, _, t in self._places]
-            self._sources = [sample_of(part) for part in parts]
-            self._memory = [part.data_ptr() for part in parts]
-            self._parts = parts
-            sizes = [len(parameters), *(part.numel() for part in parts)]
+            buffers = [
+                (module._buffers, name, tensor)
+                for module in modules
+                for name, tensor in module._buffers.items()
+                if _is_sampled(tensor)
+            ]
+            groups = [parameters]
+            if beside is not None:
+                extras = [(beside, key, tensor) for key, tensor in beside.items() if _is_sampled(tensor)]
+                groups += [buffers, extras]
+            self._places = [entry for group in groups for entry in spread(group)]
+
+            local_tensors = [
+                core(first_part(shards.get(id(tensor), tensor), "a parameter")) for _, _, tensor in self._places
+            ]
+            self._sources = [sample_of(part) for part in local_tensors]
+            self._memory = [part.data_ptr() for part in local_tensors]
+            self._parts = local_tensors
+
+            sizes = [len(parameters), *(part.numel() for part in local_tensors)]
             self._seed = zlib.crc32(repr([*sizes, *(beside or ())]).encode())
+
             # Each device gathers its own elements, and has zeros in the places of the others.
             self._spans = []
             end = 0
             for source in self._sources:
                 self._spans.append(slice(end, end + source.nbytes))
-                end += source.nbytes + -source.nbytes % ALIGNMENT
+                padding = -source.nbytes % ALIGNMENT
+                end += source.nbytes + padding
             self._size = end
-            self._devices = list(dict.fromkeys(part.device for part in parts)) or [torch.device("cpu")]
+
+            self._devices = list(dict.fromkeys(part.device for part in local_tensors)) or [torch.device("cpu")]
             self._is_late = any(device.type == "cuda" for device in self._devices)
             self._host_buffers = None if self._is_late else self._new_buffers()  # no GPU memory is held between reads
 
     def _new_buffers(self) -> tuple[list[torch.Tensor], list[torch.Tensor]]:
         """Return a buffer for each device, and for each source the view that takes its elements."""
         buffers = {device: torch.zeros(self._size, dtype=torch.uint8, device=device) for device in self._devices}
-        places = zip(self._sources, self._spans, strict=True)
-        return list(buffers.values()), [buffers[source.device][span].view(source.dtype) for source, span in places]
+        source_spans = zip(self._sources, self._spans, strict=True)
+        views = [buffers[source.device][span].view(source.dtype) for source, span in source_spans]
+        return list(buffers.values()), views
 
     def holds(self) -> bool:
         """Return whether the parameters are still the same tensors, at the same addresses."""
-        return all(key in place and place[key] is tensor for place, key, tensor in self._places) and (
-            [part.data_ptr() for part in self._parts] == self._memory
-        )
+        for container, key, tensor in self._places:
+            if key not in container or container[key] is not tensor:
+                return False
+        return [part.data_ptr() for part in self._parts] == self._memory
 
     def number(self) -> int:
         result = self.read()
@@ -92,7 +111,7 @@ class Sample:
                 torch._foreach_copy_(views, self._sources)
             if self._is_late:
                 spans = dict(zip(enumerate(self._memory), self._spans, strict=True))
-                return Late(gathered, self._seed, spans, [each.element_size() for each in self._sources])
+                return Late(gathered, self._seed, spans, [source.element_size() for source in self._sources])
             return _number(gathered[0], self._seed)
 
 
@@ -110,7 +129,7 @@ class Late:
 
     @property
     def is_there(self) -> bool:
-        return all(part.is_there for part in self._arriving)
+        return all(reading.is_there for reading in self._arriving)
 
     def number(self) -> int:
         """Wait for the elements and return the number."""
@@ -118,20 +137,22 @@ class Late:
 
     def pieces(self) -> dict[tuple[int, int], list[int]]:
         """Wait for the elements and return those of each tensor as integers, by its number and its address."""
-        found = as_bytes(self._gathered())
-        return {
-            key: [int.from_bytes(found[at : at + width], "little") for at in range(span.start, span.stop, width)]
-            for (key, span), width in zip(self._spans.items(), self._widths, strict=True)
-        }
+        data = as_bytes(self._gathered())
+        elements = {}
+        for (key, span), width in zip(self._spans.items(), self._widths, strict=True):
+            offsets = range(span.start, span.stop, width)
+            elements[key] = [int.from_bytes(data[offset : offset + width], "little") for offset in offsets]
+        return elements
 
     def _gathered(self) -> torch.Tensor:
-        parts = [*self._here, *(part.wait() for part in self._arriving)]
+        buffers = [*self._here, *(reading.wait() for reading in self._arriving)]
         with quiet():
-            return functools.reduce(torch.bitwise_or, parts)
+            return functools.reduce(torch.bitwise_or, buffers)
 
 
 def spread(places: list[_T]) -> list[_T]:
-    return places[:: max(1, -(-len(places) // MAX_TENSORS))]
+    stride = max(1, -(-len(places) // MAX_TENSORS))
+    return places[::stride]
 
 
 def _is_sampled(buffer: torch.Tensor) -> bool:
@@ -152,7 +173,7 @@ def guess_trace(tensor: torch.Tensor, expected: bytes, on_wrong: Callable[[], ob
     """Guess the ``trace`` of a tensor on a device. Raises CaptureError if it cannot be captured."""
     with quiet():
         readings = [Arriving(sampled(tensor))]
-    return Guess(readings=readings, confirms=lambda found: as_bytes(found) == expected, on_wrong=on_wrong)
+    return Guess(readings=readings, confirms=lambda elements: as_bytes(elements) == expected, on_wrong=on_wrong)
 
 
 def sampled(tensor: torch.Tensor) -> torch.Tensor:
@@ -168,4 +189,6 @@ def sample_of(tensor: torch.Tensor, most: int = MAX_ELEMENTS) -> torch.Tensor:
     else:  # along the longest dimension, at index 0 of the others
         longest = max(range(tensor.dim()), key=lambda dim: tensor.shape[dim])
         tensor = tensor[tuple(slice(None) if dim == longest else 0 for dim in range(tensor.dim()))]
-    return tensor[:: max(1, -(-tensor.numel() // most))]
+
+    stride = max(1, -(-tensor.numel() // most))
+    return tensor[::stride]

@@ -60,22 +60,24 @@ def plan_layout(collected: CollectedState) -> Layout:
     types: dict[str, object] = {}
     with quiet():
         own_offsets, end = _place(collected.own, 0, entries, types)
-        start = end + -end % ALIGNMENT
-        if start > end:
-            entries[PADDING] = {"dtype": "U8", "shape": [start - end], "data_offsets": [end, start]}
-        shared_offsets, end = _place(collected.shared, start, entries, types)
+        shared_start = end + -end % ALIGNMENT
+        if shared_start > end:
+            entries[PADDING] = {"dtype": "U8", "shape": [shared_start - end], "data_offsets": [end, shared_start]}
+        shared_offsets, end = _place(collected.shared, shared_start, entries, types)
+
     meta = msgspec.json.encode({**collected.meta, "types": types}).decode()
     body = msgspec.json.encode({"__metadata__": {META: meta}, **entries})
-    length = -(-(len(body) + 8) // HEADER_STEP) * HEADER_STEP
-    if length > MAX_HEADER_BYTES:
-        raise CaptureError(f"the description of the state has {len(body)} bytes, but at most {MAX_HEADER_BYTES} fit")
-    header = (length - 8).to_bytes(8, "little") + body.ljust(length - 8)
+    header_bytes = -(-(len(body) + 8) // HEADER_STEP) * HEADER_STEP
+    if header_bytes > MAX_HEADER_BYTES:
+        raise CaptureError(f"the snapshot header needs {len(body)} bytes, but the limit is {MAX_HEADER_BYTES}")
+
+    header = (header_bytes - 8).to_bytes(8, "little") + body.ljust(header_bytes - 8)
     return Layout(
-        shared_bytes=end - start,
-        own_bytes=len(header) + start,
+        shared_bytes=end - shared_start,
+        own_bytes=len(header) + shared_start,
         header=header,
-        shared_offsets=tuple(at - start for at in shared_offsets),
-        own_offsets=tuple(len(header) + at for at in own_offsets),
+        shared_offsets=tuple(offset - shared_start for offset in shared_offsets),
+        own_offsets=tuple(len(header) + offset for offset in own_offsets),
     )
 
 
@@ -84,16 +86,17 @@ def _place(
 ) -> tuple[list[int], int]:
     """Describe the items in ``entries``, from the offset ``at`` on. Return the offset of each one, and the end."""
     offsets = [0] * len(items)
-    for index in sorted(range(len(items)), key=lambda index: -items[index].tensor.element_size()):
+    widest_first = sorted(range(len(items)), key=lambda index: -items[index].tensor.element_size())
+    for index in widest_first:
         item = items[index]
         size = item.tensor.numel() * item.tensor.element_size()
-        name = NAMES[item.tensor.dtype]
+        dtype_name = NAMES[item.tensor.dtype]
         shape = list(item.tensor.shape)
-        if name not in FORMAT_NAMES:
-            types[item.name] = {"dtype": name, "shape": shape}
-            name = "uint8"
+        if dtype_name not in FORMAT_NAMES:
+            types[item.name] = {"dtype": dtype_name, "shape": shape}
+            dtype_name = "uint8"
             shape = [size]
-        entries[item.name] = {"dtype": FORMAT_NAMES[name], "shape": shape, "data_offsets": [at, at + size]}
+        entries[item.name] = {"dtype": FORMAT_NAMES[dtype_name], "shape": shape, "data_offsets": [at, at + size]}
         offsets[index] = at
         at += size
     return offsets, at
@@ -103,15 +106,21 @@ def in_pieces(collected: CollectedState, layout: Layout) -> tuple[list[torch.Ten
     """Return the own and the shared part as tensors of bytes that follow one another. They are the program's memory, so
     they must be used before it continues."""
     with quiet():
-        own = [torch.frombuffer(bytearray(layout.header), dtype=torch.uint8)]
-        own += _in_order(collected.own, layout.own_offsets)
-        own.append(torch.zeros(layout.own_bytes - sum(piece.numel() for piece in own), dtype=torch.uint8))
-        return own, _in_order(collected.shared, layout.shared_offsets)
+        local_pieces = [torch.frombuffer(bytearray(layout.header), dtype=torch.uint8)]
+        local_pieces += _in_order(collected.own, layout.own_offsets)
+        padding = layout.own_bytes - sum(piece.numel() for piece in local_pieces)
+        local_pieces.append(torch.zeros(padding, dtype=torch.uint8))
+        return local_pieces, _in_order(collected.shared, layout.shared_offsets)
 
 
 def _in_order(items: Sequence[Item], offsets: Sequence[int]) -> list[torch.Tensor]:
-    tensors = (items[index].tensor for index in sorted(range(len(items)), key=offsets.__getitem__))
-    return [bytes_of(tensor if tensor.is_contiguous() else to_host(tensor)) for tensor in tensors]
+    pieces = []
+    for index in sorted(range(len(items)), key=offsets.__getitem__):
+        tensor = items[index].tensor
+        if not tensor.is_contiguous():
+            tensor = to_host(tensor)
+        pieces.append(bytes_of(tensor))
+    return pieces
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -126,23 +135,34 @@ def read(own: memoryview, shared: memoryview, *, own_only: bool = False) -> Load
     """Read a snapshot from its two parts of exactly their lengths, and return it in the present format (``upgrade``).
     Raises CaptureError if it is not a snapshot. ``own_only``: leave out the tensors of the shared part."""
     try:
-        own, shared = own.cast("B"), shared.cast("B")
-        length = int.from_bytes(own[:8], "little") + 8
-        meta, items = parse_header(bytes(own[8:length]))
-        own_tensor, shared_tensor = _as_tensor(own[length:]), _as_tensor(shared)
-        border, end_of_all = len(own) - length, len(own) - length + len(shared)
+        own = own.cast("B")
+        shared = shared.cast("B")
+        header_bytes = int.from_bytes(own[:8], "little") + 8
+        meta, items = parse_header(bytes(own[8:header_bytes]))
+
+        own_tensor = _as_tensor(own[header_bytes:])
+        shared_tensor = _as_tensor(shared)
+        shared_start = len(own) - header_bytes
+        data_bytes = shared_start + len(shared)
+
         tensors = {}
         for name, (dtype, shape, begin, end) in items.items():
-            if end > border and own_only:
+            if end > shared_start and own_only:
                 continue
-            if end > end_of_all:
-                raise CaptureError(f"the saved state is incomplete: '{name}' ends at byte {end} of {end_of_all}")
-            if begin >= border:
-                part = shared_tensor[begin - border : end - border]
+            if end > data_bytes:
+                raise CaptureError(f"the saved state is incomplete: '{name}' ends at byte {end} of {data_bytes}")
+
+            if begin >= shared_start:
+                data = shared_tensor[begin - shared_start : end - shared_start]
             else:
-                part = own_tensor[begin:end]
-            aligned = part.clone() if part.data_ptr() % dtype.itemsize else part
-            tensors[name] = aligned.view(dtype).view(shape) if part.numel() else torch.empty(shape, dtype=dtype)
+                data = own_tensor[begin:end]
+            if data.data_ptr() % dtype.itemsize:  # misaligned
+                data = data.clone()
+            if data.numel():
+                tensors[name] = data.view(dtype).view(shape)
+            else:
+                tensors[name] = torch.empty(shape, dtype=dtype)
+
         upgrade(meta, tensors)
         return LoadedSnapshot(meta=meta, tensors=tensors)
     except CaptureError:
@@ -165,14 +185,20 @@ def parse_header(text: bytes | bytearray) -> tuple[dict[str, Any], dict[str, Pla
     header = json.loads(text)
     meta = json.loads(header.pop("__metadata__")[META])
     upgrade_header(meta)
-    typed = meta.pop("types")
+    true_types = meta.pop("types")
     header.pop(PADDING, None)
+
     items = {}
     for name, entry in header.items():
         begin, end = entry["data_offsets"]
-        true_type = typed.get(name)
-        dtype = DTYPES[true_type["dtype"] if true_type else _FROM_FORMAT[entry["dtype"]]]
-        items[name] = Placed(dtype, (true_type or entry)["shape"], begin, end)
+        true_type = true_types.get(name)
+        if true_type:
+            dtype = DTYPES[true_type["dtype"]]
+            shape = true_type["shape"]
+        else:
+            dtype = DTYPES[_FROM_FORMAT[entry["dtype"]]]
+            shape = entry["shape"]
+        items[name] = Placed(dtype, shape, begin, end)
     return meta, items
 
 

@@ -57,24 +57,30 @@ class Pins:
     def add(self, memories: Sequence[memoryview]) -> None:
         """Begin to register the memories that are new, the small ones first."""
         for memory in sorted(filter(len, memories), key=len):
-            if (place := place_of(memory)) not in self._known:
-                new = _Memory(memory, untried=place[0], end=sum(place), pieces=[])
-                self._known[place] = new
-                self._thread.submit(self._register, new, new.end, time.sleep)
+            region = place_of(memory)
+            if region in self._known:
+                continue
+            address, size = region
+            buffer = _Memory(memory, untried=address, end=address + size, pieces=[])
+            self._known[region] = buffer
+            self._thread.submit(self._register, buffer, buffer.end, time.sleep)
 
     def reach(self, views: Sequence[torch.Tensor], pause: Callable[[float], object] = lambda _: None) -> None:
         """Return when the pieces under these views were tried. ``pause`` is called between two of them. Any thread."""
-        for memory in [each for each in list(self._known.values()) if each.untried < each.end]:
-            ends = (view.data_ptr() + view.nbytes for view in views)
-            self._register(memory, max((end for end in ends if end <= memory.end), default=0), pause)
+        unfinished = [buffer for buffer in list(self._known.values()) if buffer.untried < buffer.end]
+        for buffer in unfinished:
+            view_ends = (view.data_ptr() + view.nbytes for view in views)
+            needed_end = max((end for end in view_ends if end <= buffer.end), default=0)
+            self._register(buffer, needed_end, pause)
 
     def keep(self, places: Sequence[Place], after: Future[None] | None = None) -> None:
         """Begin to unregister all other memories, so that they can be unmapped. ``after``: the end of a copy that
         still writes to them."""
         if after is not None:
             self._thread.submit(after.result)
-        for place in [place for place in self._known if place not in places]:
-            self._thread.submit(self._unregister, self._known.pop(place))
+        unused = [region for region in self._known if region not in places]
+        for region in unused:
+            self._thread.submit(self._unregister, self._known.pop(region))
 
     def wait(self) -> None:
         """Wait until everything that was begun is done."""
@@ -94,22 +100,27 @@ class Pins:
     def _register_piece(self, address: int, size: int) -> bool:
         try:
             with cuda.device(self._device):
-                code = int(cuda.cudart().cudaHostRegister(address, size, PORTABLE))
-                if not code:
+                error_code = int(cuda.cudart().cudaHostRegister(address, size, PORTABLE))
+                if not error_code:
                     return True
                 self._forget_error()
-                problem = f"CUDA error {code}"
+                reason = f"CUDA error {error_code}"
         except RuntimeError as error:
-            problem = str(error)
+            reason = str(error)
+
         self.refused += 1
         if self.refused == 1:
-            say(f"lmres: {size} bytes of memory cannot be pinned ({problem}), so training waits for each capture")
+            say(
+                f"lmres: {size} bytes of host memory cannot be pinned ({reason}); snapshots still work, but training"
+                " waits for each copy from the GPU"
+            )
         return False
 
     def _unregister(self, memory: _Memory) -> None:
         for address in memory.pieces:
             with cuda.device(self._device):
-                if int(cuda.cudart().cudaHostUnregister(address)):
+                error_code = int(cuda.cudart().cudaHostUnregister(address))
+                if error_code:
                     self._forget_error()
 
     def _forget_error(self) -> None:

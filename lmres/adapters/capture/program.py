@@ -24,14 +24,14 @@ _OWN_STATE = ("state_dict", "_save_to_state_dict", "get_extra_state")
 def walk(root: Module) -> Iterator[tuple[str, Module]]:
     """Return every module of a tree once, with its dotted prefix. Does not call methods that frameworks replace."""
     seen = set()
-    waiting = [("", root)]
-    while waiting:
-        prefix, module = waiting.pop()
+    stack = [("", root)]
+    while stack:
+        prefix, module = stack.pop()
         if id(module) in seen:
             continue
         seen.add(id(module))
         yield prefix, module
-        waiting.extend(
+        stack.extend(
             (f"{prefix}{name}.", child) for name, child in reversed(module._modules.items()) if child is not None
         )
 
@@ -39,7 +39,7 @@ def walk(root: Module) -> Iterator[tuple[str, Module]]:
 def sharded_parameters(roots: Iterable[Module]) -> dict[int, torch.Tensor]:
     """Return the shards of parameters that are gathered at the moment, by the id of the gathered parameter."""
     modules = (module for root in roots for _, module in walk(root))
-    return {id(gathered): shard for m in modules for gathered, shard in framework_of(m).shards(m)}
+    return {id(gathered): shard for module in modules for gathered, shard in framework_of(module).shards(module)}
 
 
 def named_tensors(root: Module, shards: Mapping[int, torch.Tensor]) -> tuple[Tensors, Tensors]:
@@ -47,15 +47,19 @@ def named_tensors(root: Module, shards: Mapping[int, torch.Tensor]) -> tuple[Ten
     parameters = Tensors()
     buffers = Tensors()
     for prefix, module in walk(root):
-        parameters |= {prefix + key: shards.get(id(t), t) for key, t in module._parameters.items() if t is not None}
-        buffers |= {prefix + key: t for key, t in module._buffers.items() if t is not None}
+        for name, tensor in module._parameters.items():
+            if tensor is not None:
+                parameters[prefix + name] = shards.get(id(tensor), tensor)
+        for name, tensor in module._buffers.items():
+            if tensor is not None:
+                buffers[prefix + name] = tensor
     return parameters, buffers
 
 
 def with_extra_state(root: Module) -> dict[str, Module]:
     """Return the modules that load an extra state with their ``state_dict``, by prefix."""
-    plain = Module.set_extra_state
-    return {prefix: module for prefix, module in walk(root) if type(module).set_extra_state is not plain}
+    default = Module.set_extra_state
+    return {prefix: module for prefix, module in walk(root) if type(module).set_extra_state is not default}
 
 
 def class_name(value: object) -> str:
@@ -65,7 +69,7 @@ def class_name(value: object) -> str:
 def is_code(value: Any) -> bool:
     """Return whether a value is a function, class or optimizer, or a list that contains a function or class."""
     if isinstance(value, (list, tuple)):
-        return any(isinstance(part, _CODE) for part in value)
+        return any(isinstance(element, _CODE) for element in value)
     return isinstance(value, (*_CODE, torch.optim.Optimizer))
 
 
@@ -74,7 +78,7 @@ def without_code(state: Any) -> Any:
     if type(state) is dict:
         return {key: without_code(value) for key, value in state.items() if not is_code(value)}
     if type(state) in (list, tuple):
-        return type(state)(without_code(part) for part in state)
+        return type(state)(without_code(element) for element in state)
     return state
 
 
@@ -84,44 +88,54 @@ def model_names(root: Module) -> Json:
     ``state_dict`` itself is never called: its hooks may run collectives, or change the model.
     """
     transient: list[str] = []
-    found = ModelNames(class_name(root), transient=transient)
+    names = ModelNames(class_name(root), transient=transient)
     prefixes: dict[int, str] = {}
-    custom: dict[str, None] = {}
+    custom_classes: dict[str, None] = {}
     try:
-        found.aliases = list(_aliases(root, "", prefixes))
+        names.aliases = list(_aliases(root, "", prefixes))
         for prefix, module in walk(root):
             if _wraps(module):
-                found.wrapped.append(f"{prefix}module.")
+                names.wrapped.append(f"{prefix}module.")
             elif _has_own_state(module):
-                custom[class_name(module)] = None
+                custom_classes[class_name(module)] = None
             transient += sorted(prefix + name for name in module._non_persistent_buffers_set)
             for name, tensor in (*module._parameters.items(), *module._buffers.items()):
                 if tensor is not None and tensor.layout is torch.strided and 0 in tensor.stride():
-                    found.shapes[prefix + name] = list(tensor.shape)
-        if custom:
-            found.remarks.append(f"code of {', '.join(custom)} changes the state_dict, and the export does not run it")
-        found.kind = _inner_class(root)
-        found.files = {prefixes[id(module)]: files for module, files in model_files(root)}
+                    names.shapes[prefix + name] = list(tensor.shape)
+
+        if custom_classes:
+            names.remarks.append(
+                f"code of {', '.join(custom_classes)} changes the state_dict, and the export does not run it"
+            )
+        names.kind = _inner_class(root)
+        names.files = {prefixes[id(module)]: files for module, files in model_files(root)}
     except Exception as error:  # only an export needs it, so the snapshot is still taken
         pass_on(error)
-        found.remarks.append(f"names or the configuration of the model may be missing: {error!r:.200}")
-    described: Json = msgspec.to_builtins(found)
-    return described
+        names.remarks.append(f"the export may lack tensor names or the model configuration: {error!r:.200}")
+
+    encoded: Json = msgspec.to_builtins(names)
+    return encoded
 
 
 def _aliases(module: Module, prefix: str, seen: dict[int, str]) -> Iterator[list[str]]:
     """Yield them in the order of ``walk``, so those inside a module come before a second name of it."""
     seen[id(module)] = prefix
     for name, child in module._modules.items():
-        if child is not None and id(child) in seen:
+        if child is None:
+            continue
+        if id(child) in seen:
             yield [f"{prefix}{name}.", seen[id(child)]]
-        elif child is not None:
+        else:
             yield from _aliases(child, f"{prefix}{name}.", seen)
 
 
 def _inner_class(module: Module) -> str:
-    name = "module" if _wraps(module) else next(filter(module._modules.__contains__, WRAPPED), None)
-    return _inner_class(module._modules[name]) if name else framework_of(module).class_of(module).__name__
+    if _wraps(module):
+        return _inner_class(module._modules["module"])
+    for name in WRAPPED:
+        if name in module._modules:
+            return _inner_class(module._modules[name])
+    return framework_of(module).class_of(module).__name__
 
 
 def _wraps(module: Module) -> bool:
@@ -130,12 +144,14 @@ def _wraps(module: Module) -> bool:
         return False
     if isinstance(module, (torch.nn.parallel.DistributedDataParallel, torch.nn.DataParallel)):
         return True
-    forwards = len(module._modules) == 1 and type(module).state_dict is not Module.state_dict
-    return forwards or framework_of(module).inner(module) is not module
+    delegates_state_dict = len(module._modules) == 1 and type(module).state_dict is not Module.state_dict
+    return delegates_state_dict or framework_of(module).inner(module) is not module
 
 
 def _has_own_state(module: Module) -> bool:
     if isinstance(module, torch.jit.ScriptModule) or any(name in module._modules for name in WRAPPED):
         return False
-    kind = type(module)
-    return bool(module._state_dict_hooks) or any(getattr(kind, n) is not getattr(Module, n) for n in _OWN_STATE)
+    if module._state_dict_hooks:
+        return True
+    cls = type(module)
+    return any(getattr(cls, method) is not getattr(Module, method) for method in _OWN_STATE)

@@ -40,6 +40,7 @@ _OWN_SHARDS = {
 }
 """Classes and added states by which frameworks are known whose shards do not tell their place."""
 _GRADIENT = "grad."
+_MODEL_AND_OPTIMIZER_PREFIXES = ("r", "o")
 _FIRST_WITH_GRAPH = 5
 """The format from which the donor's graph says which variables are restored."""
 
@@ -69,11 +70,13 @@ class Resharding:
         self._stored = StoredStep(self._source)
         self._lacking: set[str] = set()
         self._notes: dict[str, ItemNote] = donor.meta["items"] | donor.meta["changing_items"]
-        classes = (each["class"] for each in (*donor.meta["roots"], *donor.meta["optimizers"]))
+
+        classes = (entry["class"] for entry in (*donor.meta["roots"], *donor.meta["optimizers"]))
         for name in (*classes, *dict(donor.meta["states"])):
             if name in _OWN_SHARDS:
-                raise self.refusal(f"{_OWN_SHARDS[name]} keeps shards that are no DTensors")
-        self._divisors = [old for old in range(1, self.old_count) if self.old_count % old == 0]
+                raise self.refusal(f"{_OWN_SHARDS[name]} keeps shards that are not DTensors")
+
+        self._divisors = [divisor for divisor in range(1, self.old_count) if self.old_count % divisor == 0]
         self.loaded = donor
         with self._refusing():
             self._check_layout(rank)
@@ -83,28 +86,30 @@ class Resharding:
 
     @property
     def change(self) -> str:
-        return f"the number of ranks has changed from {self.old_count} to {self.count}"
+        return f"the number of ranks changed from {self.old_count} to {self.count}"
 
     def meaning(self, batch: tuple[int, int] | None = None) -> str:
         """Return the message for the user. ``batch``: the samples in one batch of all loaders, then and now, if the
         ranks divide one order of the samples among themselves. How many batches make a step is not known here."""
         if batch is None:
-            data = (
+            effect_on_data = (
                 "The global batch changes with the number of ranks, unless the program adapts its batch size or its"
                 " gradient accumulation. Samples of this epoch may be repeated or left out"
             )
         else:
-            data = (
-                f"One batch from each rank's data loader was {batch[0]} samples in all, and is {batch[1]}; the global"
-                " batch is that times the program's steps of gradient accumulation. The epoch continues with its"
-                " unused samples, to within one batch"
+            old_samples, new_samples = batch
+            effect_on_data = (
+                f"The data loaders' batch size, summed over all ranks, was {old_samples} samples and is now"
+                f" {new_samples}; the global batch is that times the number of gradient accumulation steps. The epoch"
+                " continues with its unused samples, to within one batch"
             )
-        return f"{self.change} after step {self._source.key.step}. Model and optimizer are as they were. {data}"
+        step = self._source.key.step
+        return f"{self.change} after step {step}. Model and optimizer state are preserved. {effect_on_data}"
 
     def refusal(self, why: str) -> ReshardRefused:
         return ReshardRefused(
             f"{self.change}, and the state of step {self._source.key.step} cannot be resharded: {why}. Start the job"
-            f" with {counted(self.old_count, 'rank')}, or give it another directory"
+            f" with {counted(self.old_count, 'rank')}, or use another checkpoint directory to start over"
         )
 
     @contextlib.contextmanager
@@ -121,42 +126,51 @@ class Resharding:
     def _check_layout(self, rank: int) -> None:
         """Raise CaptureError unless this rank's share of the old ranks had the tensors of rank 0, and the same bytes
         as others with the same box. The last old rank shows most layouts that do not fit, so each rank looks at it."""
-        share = range(rank, self.old_count, self.count)
-        others = [old for old in dict.fromkeys((self.old_count - 1, *share)) if not self._are_replicas(0, old)]
-        if not others and not any("shard" in note for note in self._notes.values()):
+        assigned_ranks = range(rank, self.old_count, self.count)
+        ranks_to_check = dict.fromkeys((self.old_count - 1, *assigned_ranks))
+        differing_ranks = [old_rank for old_rank in ranks_to_check if not self._are_replicas(0, old_rank)]
+        if not differing_ranks and not any("shard" in note for note in self._notes.values()):
             return
-        if others and not any(entry.spec for entry in self._shared_entries(0).values()):
+        if differing_ranks and not any(entry.spec for entry in self._shared_entries(0).values()):
             raise CaptureError(
-                f"ranks 0 and {others[0]} had other parameters or optimizer state, and none is a DTensor"
+                f"ranks 0 and {differing_ranks[0]} had different parameters or optimizer state, and none is a DTensor"
             )
+
         entries = functools.cache(self._alike_entries)
-        for old in (0, *others):
-            for item, entry in entries(old).items():
+        for old_rank in (0, *differing_ranks):
+            for item, entry in entries(old_rank).items():
                 box = entry.box  # raises if it is none, as with ``Partial``
-                if old and old in share and box is not None and entry.nbytes:
-                    near = [old - 1] if entry.spec is None else self._candidates(item, entry.spec, box)
-                    twin = next(each for each in near if entries(each)[item].box == box)
-                    self._compare(item, twin, old)
+                if old_rank == 0 or old_rank not in assigned_ranks or box is None or not entry.nbytes:
+                    continue
+                candidates: Iterable[int]
+                if entry.spec is None:
+                    candidates = [old_rank - 1]
+                else:
+                    candidates = self._candidates(item, entry.spec, box)
+                replica_rank = next(candidate for candidate in candidates if entries(candidate)[item].box == box)
+                self._compare(item, replica_rank, old_rank)
 
     def _compare(self, item: str, one: int, other: int) -> None:
         digest = functools.partial(self._survey.digest, item=item, is_checked=False)
         if self._are_replicas(one, other) or digest(one) == digest(other):
             return
-        for old in (one, other):  # so that their digests are checked before the refusal
-            digest(old, is_checked=True)
-        raise CaptureError(f"ranks {one} and {other} had other values in '{item}', which is not sharded between them")
+        for old_rank in (one, other):  # so that their digests are checked before the refusal
+            digest(old_rank, is_checked=True)
+        raise CaptureError(
+            f"ranks {one} and {other} had different values in '{item}', which is not sharded between them"
+        )
 
     def _are_replicas(self, one: int, other: int) -> bool:
         return self._source.copy(one).shared == self._source.copy(other).shared
 
     def _alike_entries(self, old: int) -> dict[str, StoredItem]:
         """Return the shared entries, parameters first. Raises CaptureError unless rank 0 had the same tensors."""
-        first = self._shared_entries(0)
+        expected = self._shared_entries(0)
         entries = self._shared_entries(old)
-        items = sorted(first.keys() | entries.keys(), reverse=True)
+        items = sorted(expected.keys() | entries.keys(), reverse=True)
         for item in items:
-            if item not in first or item not in entries or first[item].layout != entries[item].layout:
-                raise CaptureError(f"ranks 0 and {old} had other tensors, as in a pipeline ('{item}')")
+            if item not in expected or item not in entries or expected[item].layout != entries[item].layout:
+                raise CaptureError(f"ranks 0 and {old} had different tensors, as with pipeline parallelism ('{item}')")
         return {item: entries[item] for item in items}
 
     def _candidates(self, item: str, spec: ShardSpec | None, box: Box) -> Iterator[int]:
@@ -165,28 +179,35 @@ class Resharding:
         A header has only its own coordinate. In such a mesh, the stride of each axis divides the number of ranks.
         """
         if spec is not None:
-            axes = zip(spec["placements"], spec["mesh"], strict=True)
-            sizes = [1 if kind == REPLICATE else size for kind, size in axes]
-            strides = {axis: 0 for axis, size in enumerate(sizes) if size == 1}
-            for old in self._divisors:
-                if len(strides) == len(sizes):
-                    break
-                entry = self._survey.header(old).entries.get(item)
-                if entry is not None and entry.spec is not None:
-                    at = entry.spec["coordinate"]
-                else:
-                    at = ()
-                if len(at) == len(sizes) and sum(at) == 1:
-                    strides.setdefault(at.index(1), old)
-            steps = tuple(strides.get(axis, 0) for axis in range(len(sizes)))
-            grid = Grid(tuple(spec["shape"]), tuple(spec["placements"]), tuple(spec["mesh"]), steps)
-            yield from (old for old in ranks_with(grid, box) if old < self.old_count)
+            strides = self._infer_rank_strides(item, spec)
+            grid = Grid(tuple(spec["shape"]), tuple(spec["placements"]), tuple(spec["mesh"]), strides)
+            yield from (old_rank for old_rank in ranks_with(grid, box) if old_rank < self.old_count)
         yield from range(self.old_count)
+
+    def _infer_rank_strides(self, item: str, spec: ShardSpec) -> tuple[int, ...]:
+        """Return the rank stride of each axis of the old mesh, or 0 if the axis is not sharded or was not found."""
+        axes = zip(spec["placements"], spec["mesh"], strict=True)
+        sizes = [1 if placement == REPLICATE else size for placement, size in axes]
+        strides = {axis: 0 for axis, size in enumerate(sizes) if size == 1}
+        for old_rank in self._divisors:
+            if len(strides) == len(sizes):
+                break
+            entry = self._survey.header(old_rank).entries.get(item)
+            if entry is None or entry.spec is None:
+                continue
+            coordinate = entry.spec["coordinate"]
+            if len(coordinate) == len(sizes) and sum(coordinate) == 1:
+                strides.setdefault(coordinate.index(1), old_rank)
+        return tuple(strides.get(axis, 0) for axis in range(len(sizes)))
 
     def _shared_entries(self, old: int) -> dict[str, StoredItem]:
         entries = self._survey.header(old).entries
         # An entry without bytes may count as shared only because it lies at the end of the own part.
-        return {item: entry for item, entry in entries.items() if entry.part == "shared" and item[0] in "ro"}
+        return {
+            item: entry
+            for item, entry in entries.items()
+            if entry.part == "shared" and item.startswith(_MODEL_AND_OPTIMIZER_PREFIXES)
+        }
 
     def _completed(self, donor: LoadedSnapshot) -> LoadedSnapshot:
         """Return the snapshot with the sharded items that only other ranks may have. A rank leaves out a gradient that
@@ -199,14 +220,17 @@ class Resharding:
             if item is None and self._spec(name) is not None:
                 tensors[_GRADIENT + name] = torch.empty(0, dtype=tensors[name].dtype)
                 notes[_GRADIENT + name] = self._notes[name]
+
         is_sharded = any("shard" in note for note in self._notes.values())
         if is_sharded and self._survey.header(0).meta["format"] < _FIRST_WITH_GRAPH:
             for header in map(self._survey.header, range(self.old_count)):
                 for name, item in header.meta["extra_tensors"]:
                     entry = header.entries[item]
                     if entry.spec is not None and name not in extra and item not in tensors:
-                        extra[name], tensors[item] = item, torch.empty(0, dtype=entry.dtype)
+                        extra[name] = item
+                        tensors[item] = torch.empty(0, dtype=entry.dtype)
                         notes[item] = {"shard": entry.spec}
+
         self._lacking = set(notes)
         self._notes = self._notes | notes
         meta |= {"extra_tensors": list(extra.items()), "changing_items": meta["changing_items"] | notes}
@@ -220,20 +244,22 @@ class Resharding:
             return False
         try:
             box = held_box(place.shape, spec_of(place))
-            return box is not None and (self._in_donor(item, box) or self._holders(item, box) is not None)
+            if box is None:
+                return False
+            return self._in_donor(item, box) or self._holders(item, box) is not None
         except CaptureError:  # it is a partial sum
             return False
 
     def is_like_parameter(self, item: str) -> bool:
         """Return whether this is a plain tensor with the shape of what the donor held of a sharded parameter."""
-        shapes = (self.loaded.tensors[each].shape for each in self._parameters() if self._spec(each) is not None)
+        shapes = (self.loaded.tensors[name].shape for name in self._parameters() if self._spec(name) is not None)
         return self._spec(item) is None and self.loaded.tensors[item].shape in shapes
 
     def has_donors_boxes(self, parameters: Iterable[torch.Tensor]) -> bool:
         """Return whether this rank holds what its donor held, as when HSDP gets more or fewer replicas."""
         with contextlib.suppress(CaptureError):
-            then = {held_box(self._whole_shape(item), self._spec(item)) for item in self._parameters()}
-            return then == {held_box(each.shape, spec_of(each)) for each in parameters}
+            donor_boxes = {held_box(self._whole_shape(item), self._spec(item)) for item in self._parameters()}
+            return donor_boxes == {held_box(parameter.shape, spec_of(parameter)) for parameter in parameters}
         return False
 
     def gradient_of(self, item: str, parameter: torch.Tensor) -> str | None:
@@ -241,33 +267,41 @@ class Resharding:
         name = _GRADIENT + item
         if name not in self._lacking or self._whole_shape(item) != tuple(parameter.shape):
             return None
+
         with self._refusing():
             box = held_box(parameter.shape, spec_of(parameter))
-            holders = None if box is None else self._holders(item, box)
-            if any(name in self._survey.header(old).entries for old in holders or ()):
+            if box is None:
+                return None
+            holders = self._holders(item, box) or {}
+            if any(name in self._survey.header(old_rank).entries for old_rank in holders):
                 return name
             return None
 
     def part_for(self, item: str, like: torch.Tensor, *, is_near: bool) -> tuple[torch.Tensor, ShardSpec | None] | None:
         """Return what this rank holds of an item that is laid out ``like`` this tensor, with its ``spec_of``. None: the
         donor's item stays. ``is_near``: the tensor is only the item's parameter, and may have another shape."""
-        then = self._spec(item)
+        saved_spec = self._spec(item)
         spec = spec_of(like)
         shape = self._whole_shape(item)
-        if then is None and spec is None:
+        if saved_spec is None and spec is None:
             return None
-        is_alike = shape == tuple(like.shape)
-        if not is_alike:
-            if not is_near or then is None or (spec is not None and len(spec["mesh"]) != len(then["mesh"])):
+
+        has_same_shape = shape == tuple(like.shape)
+        if not has_same_shape:
+            if not is_near or saved_spec is None:
                 return None
-            spec = spec and {**spec, "shape": list(shape), "placements": then["placements"]}
+            if spec is not None:
+                if len(spec["mesh"]) != len(saved_spec["mesh"]):
+                    return None
+                spec = {**spec, "shape": list(shape), "placements": saved_spec["placements"]}
+
         with self._refusing():
             box = held_box(shape, spec)
             if box is None:
                 return None
             if not all(box):
-                empty = first_part(like, item).shape if is_alike else shape_of(box)
-                return torch.empty(empty, dtype=self.loaded.tensors[item].dtype, device="cpu"), spec
+                empty_shape = first_part(like, item).shape if has_same_shape else shape_of(box)
+                return torch.empty(empty_shape, dtype=self.loaded.tensors[item].dtype, device="cpu"), spec
             return self._read(item, box), spec
 
     def finish(self) -> None:
@@ -276,45 +310,54 @@ class Resharding:
 
     def _read(self, item: str, box: Box) -> torch.Tensor:
         if self._in_donor(item, box):
-            held = held_box(self._whole_shape(item), self._spec(item))
-            assert held is not None
-            return self.loaded.tensors[item][(*within(box, held), ...)].contiguous()
+            donor_box = held_box(self._whole_shape(item), self._spec(item))
+            assert donor_box is not None
+            return self.loaded.tensors[item][(*within(box, donor_box), ...)].contiguous()
+
         is_gradient = item.startswith(_GRADIENT)
         holders = self._holders(item.removeprefix(_GRADIENT), box)
         if holders is None:
             raise CaptureError(f"some shards of '{item}' were not captured")
-        having = {old: part for old, part in holders.items() if item in self._survey.header(old).entries}
-        if not is_gradient or len(having) == len(holders):
+        stored_boxes = {
+            old_rank: sub_box for old_rank, sub_box in holders.items() if item in self._survey.header(old_rank).entries
+        }
+        if not is_gradient or len(stored_boxes) == len(holders):
             return self._stored.read(item, box, holders)
-        types = (self._survey.header(old).entries[item].dtype for old in having)
-        joined = torch.zeros(shape_of(box), dtype=next(types, self.loaded.tensors[item].dtype), device="cpu")
-        for old, part in having.items():  # on the other ranks it was zero
-            joined[within(part, box)] = self._stored.read(item, part, [old])
+
+        stored_dtypes = (self._survey.header(old_rank).entries[item].dtype for old_rank in stored_boxes)
+        dtype = next(stored_dtypes, self.loaded.tensors[item].dtype)
+        joined = torch.zeros(shape_of(box), dtype=dtype, device="cpu")
+        for old_rank, sub_box in stored_boxes.items():  # on the other ranks it was zero
+            joined[within(sub_box, box)] = self._stored.read(item, sub_box, [old_rank])
         return joined
 
     def _holders(self, item: str, box: Box) -> dict[int, Box] | None:
         """Return the old ranks whose shards make up the box, each with its part of it. None if they do not."""
-        found: dict[Box, int] = {}
-        missing = math.prod(shape_of(box))
-        for old in self._candidates(item, self._spec(item), box):
-            if not missing:
+        rank_by_box: dict[Box, int] = {}
+        missing_elements = math.prod(shape_of(box))
+        for old_rank in self._candidates(item, self._spec(item), box):
+            if not missing_elements:
                 break
-            entry = self._survey.header(old).entries.get(item)
-            if entry is None or entry.whole_shape != self._whole_shape(item) or (held := entry.box) is None:
+            entry = self._survey.header(old_rank).entries.get(item)
+            if entry is None or entry.whole_shape != self._whole_shape(item):
                 continue
-            if all(part := overlap(held, box)) and part not in found:
-                found[part] = old
-                missing -= math.prod(shape_of(part))
-        if missing:
+            shard_box = entry.box
+            if shard_box is None:
+                continue
+            sub_box = overlap(shard_box, box)
+            if all(sub_box) and sub_box not in rank_by_box:
+                rank_by_box[sub_box] = old_rank
+                missing_elements -= math.prod(shape_of(sub_box))
+
+        if missing_elements:
             return None
-        return {old: part for part, old in found.items()}
+        return {old_rank: sub_box for sub_box, old_rank in rank_by_box.items()}
 
     def _in_donor(self, item: str, box: Box) -> bool:
         if item in self._lacking:
-            held = None
-        else:
-            held = held_box(self._whole_shape(item), self._spec(item))
-        return held is not None and overlap(held, box) == box
+            return False
+        donor_box = held_box(self._whole_shape(item), self._spec(item))
+        return donor_box is not None and overlap(donor_box, box) == box
 
     def _parameters(self) -> list[str]:
         return [item for root in self.loaded.meta["roots"] for _, item in root["parameters"]]
@@ -324,7 +367,9 @@ class Resharding:
 
     def _whole_shape(self, item: str) -> tuple[int, ...]:
         spec = self._spec(item)
-        return tuple(self.loaded.tensors[item].shape if spec is None else spec["shape"])
+        if spec is None:
+            return tuple(self.loaded.tensors[item].shape)
+        return tuple(spec["shape"])
 
 
 @dataclass(frozen=True, slots=True)

@@ -74,38 +74,42 @@ def apply(
         CaptureError: An object of the program has rejected its own state. The program must not continue.
     """
     with quiet():
-        work = _Restore(state, loaded, left_out, resharding)
-        work.prepare()
-        if work.differences:
-            more = len(work.differences) - MAX_DIFFERENCES
-            found = "; ".join(work.differences[:MAX_DIFFERENCES]) + (f"; and {more} more" if more > 0 else "")
+        plan = _Restore(state, loaded, left_out, resharding)
+        plan.prepare()
+        if plan.differences:
+            summary = "; ".join(plan.differences[:MAX_DIFFERENCES])
+            omitted = len(plan.differences) - MAX_DIFFERENCES
+            if omitted > 0:
+                summary += f"; and {omitted} more"
             if resharding is not None:
-                raise resharding.refusal(found)
-            raise Misfit(f"the captured state does not fit this program: {found}")
+                raise resharding.refusal(summary)
+            raise Misfit(f"the captured state does not fit this program: {summary}")
+
         if resharding is not None:
             resharding.finish()
-        work.copy(before_copy)
+        plan.copy(before_copy)
+
     # These are methods of the program and of torch, so they do not run in ``quiet``.
-    for act in (*work.then, work.set_rng, work.wait_for_devices):
+    for action in (*plan.then, plan.set_rng, plan.wait_for_devices):
         try:
             with torch.no_grad():
-                act()
-        except Exception as problem:
-            pass_on(problem)
-            text = f"{IN_PART}: {type(problem).__name__}: {problem}"
-            if left_out is None or isinstance(problem, OUT_OF_MEMORY):
-                raise CaptureError(text) from problem
-            left_out.append(text)
-    return tuple(work.notes)
+                action()
+        except Exception as error:
+            pass_on(error)
+            message = f"{IN_PART}: {type(error).__name__}: {error}"
+            if left_out is None or isinstance(error, OUT_OF_MEMORY):
+                raise CaptureError(message) from error
+            left_out.append(message)
+    return tuple(plan.notes)
 
 
 def with_code(state: object, current: object) -> Any:
     """Return a scheduler's captured state with the functions that ``current`` has, which are not captured."""
     if type(state) is dict and isinstance(current, Mapping):
-        result = {key: with_code(value, current.get(key)) for key, value in state.items()}
-        return result | {key: value for key, value in current.items() if key not in state and program.is_code(value)}
+        merged = {key: with_code(value, current.get(key)) for key, value in state.items()}
+        return merged | {key: value for key, value in current.items() if key not in state and program.is_code(value)}
     if type(state) is list and isinstance(current, (list, tuple)) and len(state) == len(current):
-        return [with_code(part, here) for part, here in zip(state, current, strict=True)]
+        return [with_code(saved_item, current_item) for saved_item, current_item in zip(state, current, strict=True)]
     return state
 
 
@@ -136,49 +140,60 @@ class _Restore:
     def prepare(self) -> None:
         state = self._state
         meta = self._meta
-        for what in ("roots", "optimizers", "schedulers", "scalers", "generators"):
-            then = len(meta[what])
-            now = len(getattr(state, what))
-            if then != now:
-                self.differences.append(f"the number of {what} was {then}, but is {now} here")
+        for category in ("roots", "optimizers", "schedulers", "scalers", "generators"):
+            saved_count = len(meta[category])
+            current_count = len(getattr(state, category))
+            if saved_count != current_count:
+                label = "models" if category == "roots" else category
+                self.differences.append(f"the number of {label} was {saved_count}, but is {current_count} here")
         if self.differences:
             return
+
         shards = program.sharded_parameters(state.roots)
         for index, root in enumerate(state.roots):
             self._root(index, root, shards)
         for index, scheduler in enumerate(state.schedulers):
             with self._optional():
                 self._scheduler(index, scheduler, meta["schedulers"][index])
+
         for index, optimizer in enumerate(state.optimizers):
             # It may hold parameters of higher precision, which would replace those of the model at the next step.
-            holds_more = any(item not in self._parameters for item in chain(*meta["optimizers"][index]["groups"]))
-            with self._optional(unless=holds_more or self._resharding is not None):
+            optimized_items = chain(*meta["optimizers"][index]["groups"])
+            has_master_weights = any(item not in self._parameters for item in optimized_items)
+            with self._optional(unless=has_master_weights or self._resharding is not None):
                 self._optimizer(index, optimizer)
         self._gradients()
+
         for index, scaler in enumerate(state.scalers):
             with self._optional():
                 self._scaler(index, scaler, meta["scalers"][index])
         for index, generator in enumerate(state.generators):
             with self._optional():
                 self._generator(index, generator, meta["generators"][index])
+
         self._match("extra tensors", "extra tensor", dict(meta["extra_tensors"]), state.extra_tensors)
-        added = dict(meta["states"])
-        if set(added) != set(state.states):
-            self._differs(f"added states captured: {_list_names(added)}; here: {_list_names(state.states)}")
-        for name in filter(added.__contains__, state.states):
-            with self._optional():
-                self._added(name, state.states[name], added[name])
+        saved_states = dict(meta["states"])
+        if set(saved_states) != set(state.states):
+            self._differs(
+                f"the added states differ: the snapshot has {_list_names(saved_states)}, but the"
+                f" program has {_list_names(state.states)}"
+            )
+        for name in state.states:
+            if name in saved_states:
+                with self._optional():
+                    self._added(name, state.states[name], saved_states[name])
         self._extra_states()
-        devices = torch.cuda.device_count() if torch.cuda.is_available() else 0
-        if any(index >= devices for index, _ in self._cuda_generators()):
-            self._differs(f"generators of more CUDA devices were captured than the {devices} here")
+
+        device_count = torch.cuda.device_count() if torch.cuda.is_available() else 0
+        if any(index >= device_count for index, _ in self._cuda_generators()):
+            self._differs(f"the snapshot has RNG states for more CUDA devices than the {device_count} available here")
 
     def _cuda_generators(self) -> list[tuple[int, str]]:
         """Return the item for the generator of each device. This rank may have another device than it had before."""
         captured = self._meta["rng"]["cuda"]
-        here = devices_in_use(tensor for tensors in self._parameters.values() for tensor in tensors.values())
-        if len(here) == len(captured):
-            indices = here
+        current_devices = devices_in_use(tensor for tensors in self._parameters.values() for tensor in tensors.values())
+        if len(current_devices) == len(captured):
+            indices = current_devices
         else:
             indices = [index for index, _ in captured]
         return [(index, item) for index, (_, item) in zip(indices, captured, strict=True)]
@@ -191,25 +206,32 @@ class _Restore:
     @contextlib.contextmanager
     def _optional(self, *, unless: bool = False) -> Iterator[None]:
         """Leave out the part that is prepared meanwhile if it does not fit, where that is allowed."""
-        found = len(self.differences)
-        copies = len(self._into)
-        acts = len(self.then)
+        num_differences = len(self.differences)
+        num_copies = len(self._into)
+        num_actions = len(self.then)
         yield
-        if not unless and self._left_out is not None and len(self.differences) > found:
-            self._left_out.append(f"{self.differences[found]}, so it is not restored")
-            del self.differences[found:], self._into[copies:], self._from[copies:], self.then[acts:]
+        if not unless and self._left_out is not None and len(self.differences) > num_differences:
+            self._left_out.append(f"{self.differences[num_differences]}, so it is not restored")
+            del self.differences[num_differences:]
+            del self._into[num_copies:]
+            del self._from[num_copies:]
+            del self.then[num_actions:]
 
     def _differs(self, text: str) -> None:
         """Note a difference in a part that may be left out."""
-        (self.differences if self._left_out is None else self._left_out).append(text)
+        if self._left_out is None:
+            self.differences.append(text)
+        else:
+            self._left_out.append(text)
 
     def copy(self, before: Callable[[Sequence[torch.Tensor]], None]) -> None:
         before(self._into)
         self.wait_for_devices()
         for is_inference in (True, False):
-            chosen = [index for index, into in enumerate(self._into) if into.is_inference() is is_inference]
+            indices = [index for index, target in enumerate(self._into) if target.is_inference() is is_inference]
             with torch.inference_mode() if is_inference else contextlib.nullcontext():
-                copy_all([self._into[index] for index in chosen], [self._from[index] for index in chosen])
+                copy_all([self._into[index] for index in indices], [self._from[index] for index in indices])
+
         for root in self._state.roots:
             for _, module in program.walk(root):
                 # Gathered parameters would be used instead of the restored shards.
@@ -238,73 +260,90 @@ class _Restore:
         place. ``near``: its parameter. If neither shows that part, the item stays, and does not fit later."""
         if self._resharding is None or item in self._fitted:
             return
+
         note = self._notes_of.get(item, {})
-        like = into if isinstance(into, torch.Tensor) else near
-        if like is None or not (like is into or "shard" in note or id(like) in self._newly_sharded):
+        if isinstance(into, torch.Tensor):
+            template = into
+        elif near is not None and ("shard" in note or id(near) in self._newly_sharded):
+            template = near
+        else:
             return
-        fitted = self._resharding.part_for(item, like, is_near=like is not into)
-        if fitted is not None:
-            self._fitted.add(item)
-            self._tensors[item], shard = fitted
-            self._notes_of[item] = {"device": note["device"]} if "device" in note else {}
-            if shard is not None:
-                self._notes_of[item]["shard"] = shard
-                if "shard" not in note:
-                    self._newly_sharded.add(id(like))
+
+        resharded = self._resharding.part_for(item, template, is_near=template is not into)
+        if resharded is None:
+            return
+        self._fitted.add(item)
+        self._tensors[item], spec = resharded
+
+        new_note: ItemNote = {}
+        if "device" in note:
+            new_note["device"] = note["device"]
+        if spec is not None:
+            new_note["shard"] = spec
+            if "shard" not in note:
+                self._newly_sharded.add(id(template))
+        self._notes_of[item] = new_note
 
     def _pair(self, item: str, tensor: torch.Tensor, where: str) -> None:
         """Plan to copy an item into an existing tensor, or note how they differ."""
         self._fit(item, tensor)
         source = self._tensors[item]
-        spec = self._notes_of.get(item, {}).get("shard")
+        saved_spec = self._notes_of.get(item, {}).get("shard")
         try:
-            into = core(first_part(tensor, where))
-        except CaptureError as problem:
-            self.differences.append(str(problem))
+            target = core(first_part(tensor, where))
+        except CaptureError as error:
+            self.differences.append(str(error))
             return
-        here = spec_of(tensor)
-        if source.shape != into.shape or source.dtype != into.dtype or without_replica(spec) != without_replica(here):
-            was = self._describe(source, spec)
-            now = self._describe(into, here)
-            self.differences.append(f"{where} was captured as {was}, but here it is {now}")
+
+        current_spec = spec_of(tensor)
+        is_same_type = source.shape == target.shape and source.dtype == target.dtype
+        if not is_same_type or without_replica(saved_spec) != without_replica(current_spec):
+            saved_text = self._describe(source, saved_spec)
+            current_text = self._describe(target, current_spec)
+            self.differences.append(f"{where} was captured as {saved_text}, but here it is {current_text}")
             return
-        self._copy_later(item, into, where)
+
+        self._copy_later(item, target, where)
         self._pair_inner(item, tensor, where)
 
     def _pair_inner(self, item: str, tensor: torch.Tensor, where: str) -> None:
         """Plan the same for the further tensors inside a subclass. It may not have made all of them yet."""
         note = self._notes_of.get(item, {}).get("wrapper")
         wrapper = wrapper_in(tensor)
-        if misfit := subclasses.misfit(note, tensor):
-            self.differences.append(f"{where} {misfit}")
+        if mismatch := subclasses.misfit(note, tensor):
+            self.differences.append(f"{where} {mismatch}")
         elif note is not None and wrapper is not None:
-            for name, inner in note["inner"][1:]:
-                value = self._getter(first_part(tensor, where))(inner, present := getattr(wrapper, name, None))
-                if value is not present:
+            for name, inner_item in note["inner"][1:]:
+                get_tensor = self._getter(first_part(tensor, where))
+                current = getattr(wrapper, name, None)
+                value = get_tensor(inner_item, current)
+                if value is not current:
                     self.then.append(partial(setattr, wrapper, name, value))
 
     def _copy_later(self, item: str, into: torch.Tensor, where: str) -> None:
         if into.numel():
-            known = self._targets.setdefault(_memory(into), item)
-        else:
-            known = item
-        if known != item:
-            self.differences.append(f"{where} shares its memory with '{known}' here, but was a separate tensor before")
+            owner = self._targets.setdefault(_memory(into), item)
+            if owner != item:
+                self.differences.append(
+                    f"{where} shares its memory with '{owner}' here, but was a separate tensor before"
+                )
         self._into.append(into)
         self._from.append(self._tensors[item])
 
     def _match(self, plural: str, what: str, captured: Mapping[str, str], here: Mapping[str, torch.Tensor]) -> None:
         """Pair captured items with the tensors of the same name, and note names that only one side has."""
-        differs = self.differences.append if what == "parameter" else self._differs
+        is_required = what == "parameter"
+        report = self.differences.append if is_required else self._differs
         missing = [name for name in captured if name not in here]
-        added = [name for name in here if name not in captured]
+        unexpected = [name for name in here if name not in captured]
         if missing:
-            differs(f"{plural} that were captured, but are missing here: {_list_names(missing)}")
-        if added:
-            differs(f"{plural} that are here, but were not captured: {_list_names(added)}")
+            report(f"{plural} that were captured, but are missing here: {_list_names(missing)}")
+        if unexpected:
+            report(f"{plural} that are here, but were not captured: {_list_names(unexpected)}")
+
         for name, item in captured.items():
             if name in here:
-                with self._optional(unless=what == "parameter"):
+                with self._optional(unless=is_required):
                     self._pair(item, here[name], f"{what} '{name}'")
 
     def _make(self, item: str, near: torch.Tensor | None) -> torch.Tensor:
@@ -317,54 +356,78 @@ class _Restore:
                 device = near.device
             else:
                 device = torch.device("cuda", torch.cuda.current_device())
+
         stride = note.get("stride", contiguous(source.shape))
         # Elements that overlap or have gaps between them cannot be created in the same way.
         if not torch.ops.aten.is_non_overlapping_and_dense(torch.empty_strided(source.shape, stride, device="meta")):
             stride = contiguous(source.shape)
-        made = torch.empty_strided(source.shape, stride, dtype=source.dtype, device=device)
-        copy_all([made], [source])
-        if (wrapper := note.get("wrapper")) is not None:
-            inner = {name: made if each is None else self._make(each, made) for name, each in wrapper["inner"]}
-            if (whole := subclasses.made_of(wrapper, inner)) is None:
+        tensor = torch.empty_strided(source.shape, stride, dtype=source.dtype, device=device)
+        copy_all([tensor], [source])
+
+        wrapper = note.get("wrapper")
+        if wrapper is not None:
+            inner_tensors = {}
+            for name, inner_item in wrapper["inner"]:
+                if inner_item is None:
+                    inner_tensors[name] = tensor
+                else:
+                    inner_tensors[name] = self._make(inner_item, tensor)
+            wrapped = subclasses.made_of(wrapper, inner_tensors)
+            if wrapped is None:
                 self.differences.append(f"'{item}' was captured as a {wrapper['class']}, which cannot be created here")
-            made = made if whole is None else whole
+            else:
+                tensor = wrapped
+
         shard = note.get("shard")
         if shard is None:
-            return made
-        return self._shard(made, shard, near, item)
+            return tensor
+        return self._shard(tensor, shard, near, item)
 
     def _shard(self, made: torch.Tensor, shard: ShardSpec, near: torch.Tensor | None, item: str) -> torch.Tensor:
         """Return a DTensor around a new shard, on the mesh of ``near``."""
-        sharded = dtensor_class()
-        here = None if near is None else spec_of(near)
-        moved: ShardSpec | None = here and {**shard, "mesh": here["mesh"], "coordinate": here["coordinate"]}
-        if sharded is None or near is None or without_replica(moved) != without_replica(shard):
+        dtensor_cls = dtensor_class()
+        current_spec = None if near is None else spec_of(near)
+        spec_on_mesh: ShardSpec | None = None
+        if current_spec is not None:
+            spec_on_mesh = {**shard, "mesh": current_spec["mesh"], "coordinate": current_spec["coordinate"]}
+        if dtensor_cls is None or near is None or without_replica(spec_on_mesh) != without_replica(shard):
             self.differences.append(f"'{item}' was captured as a shard on mesh {shard['mesh']}, which is missing here")
             return made
-        same = without_replica(shard) == without_replica(here)
-        placements = near.placements if same else _placements(shard["placements"])
+
+        if without_replica(shard) == without_replica(current_spec):
+            placements = near.placements
+            stride = near.stride()
+        else:
+            placements = _placements(shard["placements"])
+            stride = contiguous(shard["shape"])
         if placements is None:
-            shown = ", ".join(shard["placements"])
-            self.differences.append(f"'{item}' was captured as ({shown}), which cannot be created here")
+            names = ", ".join(shard["placements"])
+            self.differences.append(f"'{item}' was captured with placements ({names}), which cannot be created here")
             return made
+
         shape = torch.Size(shard["shape"])
-        stride = near.stride() if same else contiguous(shard["shape"])
-        return sharded.from_local(made, near.device_mesh, placements, run_check=False, shape=shape, stride=stride)
+        return dtensor_cls.from_local(made, near.device_mesh, placements, run_check=False, shape=shape, stride=stride)
 
     def _getter(self, near: torch.Tensor | None, *, in_place: bool = True) -> Callable[[str, object], torch.Tensor]:
-        def get(item: str, into: object) -> torch.Tensor:
-            self._fit(item, into, near)
+        def get(item: str, target: object) -> torch.Tensor:
+            self._fit(item, target, near)
             source = self._tensors[item]
-            shard = self._notes_of.get(item, {}).get("shard")
-            if in_place and isinstance(into, torch.Tensor) and without_replica(spec_of(into)) == without_replica(shard):
-                part = core(first_part(into, f"'{item}'"))
-                is_alike = not subclasses.misfit(self._notes_of.get(item, {}).get("wrapper"), into)
-                if part.shape == source.shape and part.dtype == source.dtype and is_alike:
-                    self._copy_later(item, part, f"'{item}'")
-                    self._pair_inner(item, into, f"'{item}'")
-                    return into
+            note = self._notes_of.get(item, {})
+            shard = note.get("shard")
             if not in_place:
-                return self._make(item, into if near is None and isinstance(into, torch.Tensor) and shard else near)
+                if near is None and isinstance(target, torch.Tensor) and shard:
+                    return self._make(item, target)
+                return self._make(item, near)
+
+            if isinstance(target, torch.Tensor) and without_replica(spec_of(target)) == without_replica(shard):
+                where = f"'{item}'"
+                local_tensor = core(first_part(target, where))
+                mismatch = subclasses.misfit(note.get("wrapper"), target)
+                if local_tensor.shape == source.shape and local_tensor.dtype == source.dtype and not mismatch:
+                    self._copy_later(item, local_tensor, where)
+                    self._pair_inner(item, target, where)
+                    return target
+
             # References to one tensor stay references to one tensor.
             key = (item, None if near is None else near.device)
             if key not in self._made:
@@ -378,81 +441,112 @@ class _Restore:
     def _root(self, index: int, root: torch.nn.Module, shards: Mapping[int, torch.Tensor]) -> None:
         captured = self._meta["roots"][index]
         parameters, buffers = program.named_tensors(root, shards)
-        items = dict(captured["parameters"])
+        parameter_items = dict(captured["parameters"])
         buffer_items = dict(captured["buffers"])
         is_tolerant = self._left_out is not None or self._resharding is not None
-        if is_tolerant and items.keys() != parameters.keys():  # the model may be wrapped in another way
-            items = _renamed(items, parameters)
+        if is_tolerant and parameter_items.keys() != parameters.keys():  # the model may be wrapped in another way
+            parameter_items = _renamed(parameter_items, parameters)
             buffer_items = _renamed(buffer_items, buffers)
-        self._match(f"parameters of root {index}", "parameter", items, parameters)
-        self._match(f"buffers of root {index}", "buffer", buffer_items, buffers)
-        for name in filter(items.__contains__, parameters):
-            self._parameters.setdefault(items[name], {})[id(parameters[name])] = parameters[name]
+
+        self._match(f"parameters of model {index}", "parameter", parameter_items, parameters)
+        self._match(f"buffers of model {index}", "buffer", buffer_items, buffers)
+        for name, parameter in parameters.items():
+            if name in parameter_items:
+                self._parameters.setdefault(parameter_items[name], {})[id(parameter)] = parameter
 
     def _optimizer(self, index: int, optimizer: torch.optim.Optimizer) -> None:
-        what = f"optimizer {index}"
+        label = f"optimizer {index}"
         meta = self._meta
         captured = meta["optimizers"][index]
         groups = captured["groups"]
-        if not self._is_of_class(what, optimizer, captured["class"]):
+        if not self._is_of_class(label, optimizer, captured["class"]):
             return
-        sizes = [len(items) for items in groups]
-        here = [len(group["params"]) for group in optimizer.param_groups]
-        if sizes != here:
-            self.differences.append(f"{what} was captured with groups of {sizes} parameters, but here it has {here}")
+        saved_sizes = [len(items) for items in groups]
+        current_sizes = [len(group["params"]) for group in optimizer.param_groups]
+        if saved_sizes != current_sizes:
+            self.differences.append(
+                f"{label} was captured with groups of {saved_sizes} parameters, but here it has {current_sizes}"
+            )
             return
-        states = {(group, position): value for group, position, value in captured["state"] + meta["changing"][index]}
-        for number, (items, settings) in enumerate(zip(groups, optimizer.param_groups, strict=True)):
-            near = settings["params"][0] if settings["params"] else None
-            values = decode(meta["settings"][index][number], self._getter(near), settings)
-            kept = [key for key in settings if key not in values and key != "params"]
-            if kept:
-                text = ", ".join(f"{key}={settings[key]!r}" for key in kept)
-                self.notes.append(f"{what}, group {number}: settings that were not captured keep their values: {text}")
-            for position, (item, tensor) in enumerate(zip(items, settings["params"], strict=True)):
+
+        states = {
+            (group, position): saved_state
+            for group, position, saved_state in captured["state"] + meta["changing"][index]
+        }
+        for group_index, (items, param_group) in enumerate(zip(groups, optimizer.param_groups, strict=True)):
+            first_parameter = param_group["params"][0] if param_group["params"] else None
+            hyperparameters = decode(meta["settings"][index][group_index], self._getter(first_parameter), param_group)
+            unsaved_keys = [key for key in param_group if key not in hyperparameters and key != "params"]
+            if unsaved_keys:
+                text = ", ".join(f"{key}={param_group[key]!r}" for key in unsaved_keys)
+                self.notes.append(
+                    f"{label}, group {group_index}: settings that were not captured keep their values: {text}"
+                )
+
+            for position, (item, tensor) in enumerate(zip(items, param_group["params"], strict=True)):
                 if id(tensor) not in self._parameters.get(item, ()):
-                    where = f"{what}: parameter {position} of group {number}"
-                    # It may be another view of the memory that the item is copied to.
-                    if item in self._parameters and self._targets.get(_memory(core(first_part(tensor, where)))) != item:
-                        self.differences.append(f"{where} should be '{item}', but is another one")
+                    where = f"{label}: parameter {position} of group {group_index}"
+                    if not self._plan_optimizer_parameter(item, tensor, where):
                         continue
-                    self._pair(item, tensor, where)
-                    self._parameters.setdefault(item, {})[id(tensor)] = tensor
-                present = optimizer.state.get(tensor)
-                value = states.get((number, position))
-                if value is None:
+                current_state = optimizer.state.get(tensor)
+                saved_state = states.get((group_index, position))
+                if saved_state is None:
                     restored = None
                 else:
-                    restored = decode(value, self._getter(tensor), present)
+                    restored = decode(saved_state, self._getter(tensor), current_state)
                 self.then.append(partial(_set_state, optimizer, tensor, restored))
-            self.then.append(partial(settings.update, values))
-        others = decode(meta["others"][index], self._getter(None), dict(optimizer.state))
-        self.then.append(lambda: optimizer.state.update(others))
+            self.then.append(partial(param_group.update, hyperparameters))
+
+        global_state = decode(meta["others"][index], self._getter(None), dict(optimizer.state))
+        self.then.append(lambda: optimizer.state.update(global_state))
+
+    def _plan_optimizer_parameter(self, item: str, tensor: torch.Tensor, where: str) -> bool:
+        """Plan to restore a parameter that is not matched to its item yet. Return False if it is the wrong tensor."""
+        if item in self._parameters:
+            # It may be another view of the memory that the item is copied to.
+            memory_key = _memory(core(first_part(tensor, where)))
+            if self._targets.get(memory_key) != item:
+                self.differences.append(f"{where} should be '{item}', but is a different tensor")
+                return False
+
+        self._pair(item, tensor, where)
+        self._parameters.setdefault(item, {})[id(tensor)] = tensor
+        return True
 
     def _gradients(self) -> None:
+        for item, parameters in self._parameters.items():
+            for parameter in parameters.values():
+                if parameter.is_leaf:
+                    self._plan_gradient(item, parameter)
+
+    def _plan_gradient(self, item: str, parameter: torch.Tensor) -> None:
         grads = self._meta["grads"]
-        for item, tensors in self._parameters.items():
-            for tensor in (each for each in tensors.values() if each.is_leaf):
-                present = tensor.grad
-                source = grads.get(item)
-                if item in grads and source is None and self._resharding is not None:
-                    source = self._resharding.gradient_of(item, tensor)
-                if isinstance(source, list):
-                    indices, values = (self._getter(tensor)(name, None) for name in source[:2])
-                    self.then.append(partial(_set_sparse, tensor, indices, values, source[2]))
-                    continue
-                if item not in grads:
-                    gradient = None
-                elif source is not None:
-                    gradient = self._getter(tensor)(source, present)
-                elif present is not None and present.layout is torch.strided and spec_of(present) == spec_of(tensor):
-                    gradient = present
-                    self.then.append(first_part(present, "gradient").zero_)
-                else:
-                    zeros = torch.zeros_like(first_part(tensor, "parameter"))
-                    spec = spec_of(tensor)
-                    gradient = zeros if spec is None else self._shard(zeros, spec, tensor, item)
-                self.then.append(partial(setattr, tensor, "grad", gradient))
+        current = parameter.grad
+        source = grads.get(item)
+        if item in grads and source is None and self._resharding is not None:
+            source = self._resharding.gradient_of(item, parameter)
+
+        if isinstance(source, list):
+            indices_item, values_item, is_coalesced = source
+            get_tensor = self._getter(parameter)
+            indices = get_tensor(indices_item, None)
+            values = get_tensor(values_item, None)
+            self.then.append(partial(_set_sparse, parameter, indices, values, is_coalesced))
+            return
+
+        if item not in grads:
+            gradient = None
+        elif source is not None:
+            gradient = self._getter(parameter)(source, current)
+        elif current is not None and current.layout is torch.strided and spec_of(current) == spec_of(parameter):
+            gradient = current
+            self.then.append(first_part(current, "gradient").zero_)
+        else:
+            gradient = torch.zeros_like(first_part(parameter, "parameter"))
+            spec = spec_of(parameter)
+            if spec is not None:
+                gradient = self._shard(gradient, spec, parameter, item)
+        self.then.append(partial(setattr, parameter, "grad", gradient))
 
     def _is_of_class(self, what: str, thing: object, captured: str) -> bool:
         if captured != class_name(thing):
@@ -465,41 +559,56 @@ class _Restore:
             self.then.append(lambda: scheduler.load_state_dict(with_code(restored, scheduler.state_dict())))
 
     def _scaler(self, index: int, scaler: torch.amp.GradScaler, captured: dict[str, Any]) -> None:
-        present = {key: getattr(scaler, key, None) for key in SCALER_TENSORS}
-        near = present["_scale"]
-        if near is None and scaler.is_enabled():
-            near = torch.empty((), device=getattr(scaler, "_device", "cuda"))
-        values = decode(captured["state"], self._getter(near), present)
+        current = {key: getattr(scaler, key, None) for key in SCALER_TENSORS}
+        reference = current["_scale"]
+        if reference is None and scaler.is_enabled():
+            reference = torch.empty((), device=getattr(scaler, "_device", "cuda"))
+
+        values = decode(captured["state"], self._getter(reference), current)
         if set(values) != {"_enabled", *SCALER_TENSORS, *SCALER_VALUES}:
-            self.differences.append(f"gradient scaler {index} was captured with other fields: {sorted(values)}")
+            self.differences.append(f"gradient scaler {index} was captured with unexpected fields: {sorted(values)}")
         elif values.pop("_enabled") != scaler.is_enabled():
-            on = "off" if scaler.is_enabled() else "on"
-            self.differences.append(f"gradient scaler {index} was captured switched {on}, but here it is not")
+            enabled = scaler.is_enabled()
+            self.differences.append(
+                f"gradient scaler {index} was captured with enabled={not enabled}, but here it has enabled={enabled}"
+            )
         else:
             self.then += [partial(setattr, scaler, key, value) for key, value in values.items() if hasattr(scaler, key)]
 
     def _generator(self, index: int, generator: torch.Generator, captured: list[str]) -> None:
-        (kind, item), here = captured, generator.device.type
-        if kind != here:
-            self.differences.append(f"generator {index} was captured on {kind}, but here it is on {here}")
+        saved_device, item = captured
+        current_device = generator.device.type
+        if saved_device != current_device:
+            self.differences.append(
+                f"generator {index} was captured on {saved_device}, but here it is on {current_device}"
+            )
             return
+
         try:
-            torch.Generator(generator.device).set_state(source := self._tensors[item].clone())
-        except RuntimeError as problem:
-            self.differences.append(f"generator {index} has no valid state: {problem}")
+            rng_state = self._tensors[item].clone()
+            torch.Generator(generator.device).set_state(rng_state)
+        except RuntimeError as error:
+            self.differences.append(f"random generator {index} has no valid state in the snapshot: {error}")
             return
-        self.then.append(lambda: generator.set_state(source))
+        self.then.append(lambda: generator.set_state(rng_state))
 
     def _extra_states(self) -> None:
-        if self._meta["extra_states"]:
-            here = [program.with_extra_state(root) for root in self._state.roots]
-        else:
-            here = []
-        here = [{unwrapped(prefix): module for prefix, module in found.items()} | found for found in here]
-        for index, prefix, value, problem in self._meta["extra_states"]:
-            module = here[index].get(prefix, here[index].get(unwrapped(prefix)))
-            if problem or module is None:
-                self._differs(problem or f"the extra state of '{prefix[:-1]}' was captured, but has no place here")
+        if not self._meta["extra_states"]:
+            return
+
+        modules_by_root = []
+        for root in self._state.roots:
+            modules = program.with_extra_state(root)
+            by_unwrapped_prefix = {unwrapped(prefix): module for prefix, module in modules.items()}
+            modules_by_root.append(by_unwrapped_prefix | modules)
+
+        for index, prefix, value, capture_error in self._meta["extra_states"]:
+            modules = modules_by_root[index]
+            module = modules.get(prefix, modules.get(unwrapped(prefix)))
+            if capture_error:
+                self._differs(capture_error)
+            elif module is None:
+                self._differs(f"the extra state of '{prefix[:-1]}' was captured, but no such module can load it here")
             else:
                 self.then.append(partial(module.set_extra_state, decode(value, self._getter(None, in_place=False))))
 
@@ -507,7 +616,10 @@ class _Restore:
         if isinstance(value, dict) and "tensor" in value and isinstance(added, torch.Tensor):
             self._pair(value["tensor"], added, f"state '{name}'")
         elif isinstance(added, torch.Tensor) or not callable(getattr(added, "load_state_dict", None)):
-            self.differences.append(f"state '{name}' was captured from another kind of object: {class_name(added)}")
+            self.differences.append(
+                f"state '{name}' was captured from another kind of object, and cannot be loaded into a"
+                f" {class_name(added)}"
+            )
         elif isinstance(added, torch.nn.Module) and any(parameter.is_cuda for parameter in added.parameters()):
             # In place, as its ``load_state_dict`` works: the device may have no room for a second copy.
             self.then.append(partial(added.load_state_dict, decode(value, self._getter(None), added.state_dict())))
@@ -516,8 +628,10 @@ class _Restore:
             decode(value, lambda item, _: items.setdefault(item, self._tensors[item]))
             # Only the object's present tensors show the mesh of a shard. Without shards it is not asked for them.
             has_shards = any("shard" in self._notes_of.get(item, {}) for item in items)
-            has_shards |= self._resharding is not None and isinstance(added, torch.nn.Module)  # it may have them now
-            restored = decode(value, self._getter(None, in_place=False), added.state_dict() if has_shards else None)
+            if self._resharding is not None and isinstance(added, torch.nn.Module):
+                has_shards = True  # it may have them now
+            current = added.state_dict() if has_shards else None
+            restored = decode(value, self._getter(None, in_place=False), current)
             self.then.append(partial(added.load_state_dict, restored))
 
 
@@ -545,9 +659,9 @@ def _set_sparse(parameter: torch.Tensor, indices: torch.Tensor, values: torch.Te
 def _set_state(optimizer: torch.optim.Optimizer, parameter: torch.Tensor, values: dict[str, object] | None) -> None:
     if values is None:
         optimizer.state.pop(parameter, None)
-    elif isinstance(present := optimizer.state.get(parameter), dict):
-        present.clear()
-        present.update(values)
+    elif isinstance(current := optimizer.state.get(parameter), dict):
+        current.clear()
+        current.update(values)
     else:
         optimizer.state[parameter] = values
 
@@ -559,6 +673,12 @@ def _list_names(names: Iterable[str]) -> str:
 def _placements(names: Sequence[str]) -> list[object] | None:
     from torch.distributed.tensor import Replicate, Shard
 
-    if not all(re.fullmatch(r"R|S\(\d+\)", name) for name in names):
-        return None
-    return [Replicate() if name == "R" else Shard(int(name[2:-1])) for name in names]
+    placements: list[object] = []
+    for name in names:
+        if name == "R":
+            placements.append(Replicate())
+        elif match := re.fullmatch(r"S\((?P<dim>\d+)\)", name):
+            placements.append(Shard(int(match["dim"])))
+        else:
+            return None
+    return placements

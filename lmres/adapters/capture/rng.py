@@ -23,65 +23,73 @@ RngState = tuple[torch.Tensor, tuple[Any, ...], Any]
 
 def get_rng() -> RngState:
     numpy = sys.modules.get("numpy")
-    numpys = numpy.random.get_state() if numpy is not None else None
-    return torch.default_generator.get_state(), random.getstate(), numpys
+    numpy_state = numpy.random.get_state() if numpy is not None else None
+    return torch.default_generator.get_state(), random.getstate(), numpy_state
 
 
 def set_rng(state: RngState) -> None:
-    torch.default_generator.set_state(state[0])
-    random.setstate(state[1])
-    if state[2] is not None:
-        sys.modules["numpy"].random.set_state(state[2])
+    torch_state, python_state, numpy_state = state
+    torch.default_generator.set_state(torch_state)
+    random.setstate(python_state)
+    if numpy_state is not None:
+        sys.modules["numpy"].random.set_state(numpy_state)
 
 
 def devices_in_use(tensors: Iterable[torch.Tensor]) -> list[int]:
     """Return the CUDA devices whose generators belong to a state with these tensors."""
     devices = {tensor.device.index for tensor in tensors if tensor.is_cuda}
-    return sorted(devices | {torch.cuda.current_device()} if torch.cuda.is_initialized() else devices)
+    if torch.cuda.is_initialized():
+        devices.add(torch.cuda.current_device())
+    return sorted(devices)
 
 
 @contextlib.contextmanager
 def kept_rng() -> Iterator[None]:
     """Restore the generators at the end of the ``with`` block, also those of CUDA devices."""
-    before = get_rng()
+    host_state = get_rng()
     if torch.cuda.is_initialized():
-        devices = torch.cuda.get_rng_state_all()
+        cuda_states = torch.cuda.get_rng_state_all()
     else:
-        devices = None
+        cuda_states = None
     try:
         yield
     finally:
-        set_rng(before)
-        if devices is not None:
-            torch.cuda.set_rng_state_all(devices)
+        set_rng(host_state)
+        if cuda_states is not None:
+            torch.cuda.set_rng_state_all(cuda_states)
 
 
 def pack(state: RngState) -> bytes:
-    tensor, (version, words, gauss), numpys = state
+    torch_state, (version, words, gauss), numpy_state = state
     packed = None
-    if isinstance(numpys, tuple):  # otherwise it is of a type that the program has chosen
-        packed = numpys[1].tobytes(), *numpys[2:]
-    return msgspec.msgpack.encode((as_bytes(tensor), version, array("I", words).tobytes(), gauss, packed))
+    if isinstance(numpy_state, tuple):  # otherwise it is of a type that the program has chosen
+        _, key, *scalars = numpy_state
+        packed = key.tobytes(), *scalars
+    return msgspec.msgpack.encode((as_bytes(torch_state), version, array("I", words).tobytes(), gauss, packed))
 
 
 def unpack(data: bytes) -> RngState:
     """Return the state that ``pack`` has packed, in any release. Raises MsgspecError if the data is damaged."""
     data = repacked(data)
-    own, version, words, gauss, packed = msgspec.msgpack.decode(data, type=tuple[bytes, int, bytes, float | None, Any])
-    numpys = None
+    torch_bytes, version, words, gauss, packed = msgspec.msgpack.decode(
+        data, type=tuple[bytes, int, bytes, float | None, Any]
+    )
+    numpy_state = None
     if packed is not None:
         import numpy
 
-        numpys = ("MT19937", numpy.frombuffer(packed[0], dtype=numpy.uint32), *packed[1:])
-    tensor = torch.frombuffer(bytearray(own), dtype=torch.uint8)
-    return tensor, (version, tuple(array("I", words)), gauss), numpys
+        key, *scalars = packed
+        numpy_state = ("MT19937", numpy.frombuffer(key, dtype=numpy.uint32), *scalars)
+
+    torch_state = torch.frombuffer(bytearray(torch_bytes), dtype=torch.uint8)
+    return torch_state, (version, tuple(array("I", words)), gauss), numpy_state
 
 
 def is_generator(value: Any) -> bool:
     """Return whether this is a random generator of torch, of ``random`` or of NumPy."""
     numpy = sys.modules.get("numpy")
-    numpys = (numpy.random.Generator, numpy.random.RandomState) if numpy is not None else ()
-    return isinstance(value, (torch.Generator, random.Random, *numpys))
+    numpy_classes = (numpy.random.Generator, numpy.random.RandomState) if numpy is not None else ()
+    return isinstance(value, (torch.Generator, random.Random, *numpy_classes))
 
 
 def state_of(generator: Any) -> Any:

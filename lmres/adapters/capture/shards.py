@@ -17,7 +17,7 @@ from lmres.errors import CaptureError
 
 Box: TypeAlias = tuple[range, ...]
 """The indices in each dimension of the whole tensor."""
-_SHARD = re.compile(r"S\((\d+)\)|_S\((\d+), (\d+)\)")
+_SHARD = re.compile(r"S\((?P<dim>\d+)\)|_S\((?P<strided_dim>\d+), (?P<split_factor>\d+)\)")
 
 
 def whole_box(shape: Sequence[int]) -> Box:
@@ -40,7 +40,9 @@ def within(box: Box, outer: Box) -> tuple[slice, ...]:
 
 def held_box(shape: Sequence[int], spec: ShardSpec | None) -> Box | None:
     """Return the box of a shard, or all of a plain tensor of this shape."""
-    return whole_box(shape) if spec is None else box_of(spec)
+    if spec is None:
+        return whole_box(shape)
+    return box_of(spec)
 
 
 def box_of(spec: ShardSpec) -> Box | None:
@@ -50,22 +52,33 @@ def box_of(spec: ShardSpec) -> Box | None:
     coordinate = spec["coordinate"]
     if len(coordinate) != len(mesh):
         return None
-    orders: dict[int, list[int]] = {}
-    for axis, text in reversed(list(enumerate(spec["placements"]))):
-        if text == "R":
+
+    axes_by_dim: dict[int, list[int]] = {}
+    for axis, placement in reversed(list(enumerate(spec["placements"]))):
+        if placement == "R":
             continue
-        found = _SHARD.fullmatch(text)
-        order = orders.setdefault(int(found[1] or found[2]), []) if found else []
-        pieces = [math.prod(mesh[later] for later in order[:count]) for count in range(len(order) + 1)]
-        if found is None or int(found[3] or 1) not in pieces:
-            raise CaptureError(f"shards with the placements ({', '.join(spec['placements'])}) cannot be joined")
-        order.insert(pieces.index(int(found[3] or 1)), axis)
+        match = _SHARD.fullmatch(placement)
+        if match is None:
+            raise _unsupported_placements(spec)
+
+        axes = axes_by_dim.setdefault(int(match["dim"] or match["strided_dim"]), [])
+        split_factor = int(match["split_factor"] or 1)
+        chunk_counts = [math.prod(mesh[later] for later in axes[:count]) for count in range(len(axes) + 1)]
+        if split_factor not in chunk_counts:
+            raise _unsupported_placements(spec)
+        axes.insert(chunk_counts.index(split_factor), axis)
+
     box = list(whole_box(spec["shape"]))
-    for dim, order in orders.items():
-        for axis in order:
-            size = -(-len(box[dim]) // mesh[axis])
-            box[dim] = box[dim][size * coordinate[axis] : size * (coordinate[axis] + 1)]
+    for dim, axes in axes_by_dim.items():
+        for axis in axes:
+            chunk_size = -(-len(box[dim]) // mesh[axis])
+            start = chunk_size * coordinate[axis]
+            box[dim] = box[dim][start : start + chunk_size]
     return tuple(box)
+
+
+def _unsupported_placements(spec: ShardSpec) -> CaptureError:
+    return CaptureError(f"shards with the placements ({', '.join(spec['placements'])}) cannot be joined")
 
 
 class Grid(NamedTuple):
@@ -80,15 +93,16 @@ class Grid(NamedTuple):
 @functools.lru_cache(1024)  # a model has many tensors, but few shapes
 def ranks_with(grid: Grid, box: Box) -> tuple[int, ...]:
     """Return the ranks whose shards overlap the box. Raises what ``box_of`` does."""
-    return tuple(rank for rank, held in _boxes(grid) if all(overlap(held, box)))
+    return tuple(rank for rank, shard_box in _boxes(grid) if all(overlap(shard_box, box)))
 
 
 @functools.lru_cache(64)
 def _boxes(grid: Grid) -> list[tuple[int, Box]]:
-    found = []
-    axes = (range(size if step else 1) for size, step in zip(grid.mesh, grid.strides, strict=True))
-    for at in itertools.product(*axes):
-        box = box_of(ShardSpec(shape=grid.shape, placements=grid.placements, mesh=grid.mesh, coordinate=at))
+    rank_boxes = []
+    axes = (range(size if stride else 1) for size, stride in zip(grid.mesh, grid.strides, strict=True))
+    for coordinate in itertools.product(*axes):
+        box = box_of(ShardSpec(shape=grid.shape, placements=grid.placements, mesh=grid.mesh, coordinate=coordinate))
         assert box is not None
-        found.append((sum(index * step for index, step in zip(at, grid.strides, strict=True)), box))
-    return found
+        rank = sum(index * stride for index, stride in zip(coordinate, grid.strides, strict=True))
+        rank_boxes.append((rank, box))
+    return rank_boxes

@@ -70,7 +70,10 @@ class StoredItem:
     @property
     def layout(self) -> tuple[object, ...]:
         """What the shards of one tensor have in common."""
-        return self.dtype, self.whole_shape, self.spec and (self.spec["placements"], self.spec["mesh"])
+        sharding = None
+        if self.spec is not None:
+            sharding = (self.spec["placements"], self.spec["mesh"])
+        return self.dtype, self.whole_shape, sharding
 
     @property
     def box(self) -> Box | None:
@@ -100,7 +103,8 @@ class StoredStep:
 
     @property
     def ranks(self) -> range:
-        return range(self.source.copy(next(iter(self._headers), 0)).world_size)
+        any_rank = next(iter(self._headers), 0)
+        return range(self.source.copy(any_rank).world_size)
 
     def finish(self) -> None:
         """See ``CheckedReader.finish``."""
@@ -133,29 +137,41 @@ class StoredStep:
         DTensor counts as whole.
         """
         with quiet(), self.checked():
-            first = None
+            if ranks is None:
+                ranks = self.ranks
+
+            first_entry = None
             target = None
-            seen = set()
-            filled = 0
-            for rank in self.ranks if ranks is None else ranks:
+            copied_boxes = set()
+            copied_elements = 0
+            for rank in ranks:
                 entry = self.header(rank).entries.get(item)
-                held = None if entry is None else entry.box
-                if entry is None or held is None:
+                if entry is None:
+                    continue
+                shard_box = entry.box
+                if shard_box is None:
                     continue
                 if entry.packed_by:
                     raise CaptureError(f"'{item}' is packed by {entry.packed_by}, so lmres cannot join or convert it")
-                if first is None or target is None or box is None:
-                    first = entry
-                    box = whole_box(entry.whole_shape) if box is None else box
+
+                if box is None:
+                    box = whole_box(entry.whole_shape)
+                if first_entry is None or target is None:
+                    first_entry = entry
                     target = torch.empty(shape_of(box), dtype=entry.dtype, device="cpu")
-                common = overlap(held, box) if entry.layout == first.layout else None
-                if common is None or (all(held) and shape_of(held) != entry.shape):
-                    raise CaptureError(f"rank {rank} has '{item}' in a shape or layout that does not fit the others")
-                if held not in seen and all(common):
-                    self._copy(rank, entry, within(common, held), target[(*within(common, box), ...)])
-                    seen.add(held)
-                    filled += math.prod(shape_of(common))
-                if filled == target.numel():
+
+                has_wrong_shape = all(shard_box) and shape_of(shard_box) != entry.shape
+                if entry.layout != first_entry.layout or has_wrong_shape:
+                    raise CaptureError(
+                        f"rank {rank} has '{item}' in a shape or layout that does not fit the other ranks' shards"
+                    )
+
+                common = overlap(shard_box, box)
+                if shard_box not in copied_boxes and all(common):
+                    self._copy(rank, entry, within(common, shard_box), target[(*within(common, box), ...)])
+                    copied_boxes.add(shard_box)
+                    copied_elements += math.prod(shape_of(common))
+                if copied_elements == target.numel():
                     return target
             raise CaptureError(f"the saved state lacks '{item}', or some of its shards")
 
@@ -163,60 +179,80 @@ class StoredStep:
         """Return a digest of the bytes that a rank has of an item. Unless ``is_checked``, no other bytes are read."""
         read = self._reader.read if is_checked else self.source.read
         entry = self.header(rank).entries[item]
-        state = xxhash.xxh3_128()
+        hasher = xxhash.xxh3_128()
         buffer = memoryview(bytearray(min(entry.nbytes, _slab_bytes(entry))))
-        for at in range(0, entry.nbytes, _slab_bytes(entry)):
-            read(rank, entry.part, entry.offset + at, buffer[: entry.nbytes - at])
-            state.update(buffer[: entry.nbytes - at])
-        return state.hexdigest()
+        for offset in range(0, entry.nbytes, _slab_bytes(entry)):
+            chunk = buffer[: entry.nbytes - offset]
+            read(rank, entry.part, entry.offset + offset, chunk)
+            hasher.update(chunk)
+        return hasher.hexdigest()
 
     def _copy(self, rank: int, entry: StoredItem, index: tuple[slice, ...], into: torch.Tensor) -> None:
         """Copy a part of a shard. Only whole rows follow one another in the snapshot."""
-        rows, row_bytes = (index[0], entry.nbytes // entry.shape[0]) if index else (slice(0, 1), entry.nbytes)
+        if index:
+            rows = index[0]
+            row_bytes = entry.nbytes // entry.shape[0]
+        else:  # a scalar
+            rows = slice(0, 1)
+            row_bytes = entry.nbytes
+
         if into.is_contiguous() and into.nbytes == (rows.stop - rows.start) * row_bytes:
             self._reader.read(rank, entry.part, entry.offset + rows.start * row_bytes, memory_of(into))
             return
-        count = max(1, _slab_bytes(entry) // row_bytes)
-        slab = torch.empty((min(count, len(into)), *entry.shape[1:]), dtype=entry.dtype, device="cpu")
-        for at in range(0, len(into), count):
-            some = slab[: len(into) - at]
-            self._reader.read(rank, entry.part, entry.offset + (rows.start + at) * row_bytes, memory_of(some))
+
+        rows_per_chunk = max(1, _slab_bytes(entry) // row_bytes)
+        buffer = torch.empty((min(rows_per_chunk, len(into)), *entry.shape[1:]), dtype=entry.dtype, device="cpu")
+        for row in range(0, len(into), rows_per_chunk):
+            chunk = buffer[: len(into) - row]
+            self._reader.read(rank, entry.part, entry.offset + (rows.start + row) * row_bytes, memory_of(chunk))
             # Torch cannot copy all types. So the bytes of an element are one more dimension.
-            source = some[(slice(None), *index[1:])].unsqueeze(-1).view(torch.uint8)
-            into[at : at + count].unsqueeze(-1).view(torch.uint8).copy_(source)
+            source = chunk[(slice(None), *index[1:])].unsqueeze(-1).view(torch.uint8)
+            into[row : row + rows_per_chunk].unsqueeze(-1).view(torch.uint8).copy_(source)
 
     def _read_header(self, rank: int) -> StoredHeader:
         own_bytes = self.source.copy(rank).own.length
-        start = bytearray(8)
-        self._reader.read(rank, "own", 0, memoryview(start))
-        length = 8 + int.from_bytes(start, "little")
+        length_prefix = bytearray(8)
+        self._reader.read(rank, "own", 0, memoryview(length_prefix))
+        length = 8 + int.from_bytes(length_prefix, "little")
         if length > own_bytes:
-            raise ValueError(f"a header of {length} bytes, in a part of {own_bytes}")
+            raise ValueError(f"the header length is {length} bytes, but only {own_bytes} bytes are stored")
+
         text = bytearray(length - 8)
         self._reader.read(rank, "own", 8, memoryview(text))
         meta, items = parse_header(text)
         notes = meta.pop("items") | meta.pop("changing_items")
+
         entries = {}
-        for name, placed in items.items():
-            begin = length + placed.begin
-            end = length + placed.end
-            wrapper = notes.get(name, {}).get("wrapper")
+        for name, header_entry in items.items():
+            part = "own"
+            offset = length + header_entry.begin
+            if offset >= own_bytes:
+                part = "shared"
+                offset -= own_bytes
+
+            note = notes.get(name, {})
+            wrapper = note.get("wrapper")
             entry = StoredItem(
-                dtype=placed.dtype,
-                shape=tuple(placed.shape),
-                part="shared" if begin >= own_bytes else "own",
-                offset=begin - own_bytes if begin >= own_bytes else begin,
-                spec=self._once(notes.get(name, {}).get("shard")),
+                dtype=header_entry.dtype,
+                shape=tuple(header_entry.shape),
+                part=part,
+                offset=offset,
+                spec=self._once(note.get("shard")),
                 packed_by=wrapper["class"] if wrapper and wrapper["is_packed"] else "",
             )
             entries[sys.intern(name)] = entry
-            if entry.nbytes != end - begin:
-                raise ValueError(f"'{name}' has {end - begin} bytes, which does not fit its shape")
-        kept: Any = {key: self._once(meta[key]) for key in StoredMeta.__annotations__ if key in meta}
-        return StoredHeader(meta=kept, entries=entries)
+            stored_bytes = header_entry.end - header_entry.begin
+            if entry.nbytes != stored_bytes:
+                raise ValueError(f"'{name}' has {stored_bytes} bytes, which does not fit its shape")
+
+        interned_meta: Any = {key: self._once(meta[key]) for key in StoredMeta.__annotations__ if key in meta}
+        return StoredHeader(meta=interned_meta, entries=entries)
 
     def _once(self, value: Any) -> Any:
-        return value and self._equal.setdefault(xxhash.xxh3_128_hexdigest(json.dumps(value).encode()), value)
+        if not value:
+            return value
+        digest = xxhash.xxh3_128_hexdigest(json.dumps(value).encode())
+        return self._equal.setdefault(digest, value)
 
 
 def _slab_bytes(entry: StoredItem) -> int:

@@ -23,38 +23,42 @@ from lmres.system.classes import subclasses
 
 def wrapper_in(tensor: torch.Tensor) -> Any:
     """Return the tensor of such a subclass that this is, or that is its shard. None if there is none."""
-    kind = type(tensor)
-    if not hasattr(kind, "__tensor_flatten__") or kind.__name__ == "AsyncCollectiveTensor":
+    cls = type(tensor)
+    if not hasattr(cls, "__tensor_flatten__") or cls.__name__ == "AsyncCollectiveTensor":
         return None
-    if issubclass(kind, dtensor_class() or ()):
+    if issubclass(cls, dtensor_class() or ()):
         return wrapper_in(tensor._local_tensor)
     return tensor
 
 
 def inner_of(wrapper: torch.Tensor) -> dict[str, Any]:
-    return {name: getattr(wrapper, name) for name in wrapper.__tensor_flatten__()[0]}
+    names, _ = wrapper.__tensor_flatten__()
+    return {name: getattr(wrapper, name) for name in names}
 
 
 def first_part(tensor: torch.Tensor, where: str) -> torch.Tensor:
     """Return ``local(tensor)``, or the plain tensor that stands for a subclass. Raises CaptureError."""
     wrapper = wrapper_in(tensor)
-    inner = inner_of(wrapper) if wrapper is not None else {}
+    if wrapper is None:
+        return local(tensor, where)
+
+    inner = inner_of(wrapper)
     first = next(iter(inner.values()), tensor)
     if inner and wrapper_in(first) is not None:
         raise UnsupportedState(
-            f"{where} is a {_label(type(wrapper))} around another tensor subclass, which is not captured"
+            f"{where} is a {_label(type(wrapper))} around another tensor subclass; nested subclasses cannot be captured"
         )
     return local(first, where)
 
 
 def describe(wrapper: torch.Tensor, put: Callable[[str, torch.Tensor], str]) -> dict[str, Any]:
     """Return the note. ``put`` stores a further inner tensor, and returns its item."""
-    (first, _), *others = inner_of(wrapper).items()
+    (first_name, _), *remaining = inner_of(wrapper).items()
     return {
         "class": _label(type(wrapper)),
         "shape": list(wrapper.shape),
         "stride": list(wrapper.stride()),
-        "inner": [[first, None], *([name, put(name, each)] for name, each in others)],
+        "inner": [[first_name, None], *([name, put(name, tensor)] for name, tensor in remaining)],
         "context": _context(wrapper),
         "is_packed": _is_packed(wrapper),
     }
@@ -62,7 +66,8 @@ def describe(wrapper: torch.Tensor, put: Callable[[str, torch.Tensor], str]) -> 
 
 def _context(wrapper: torch.Tensor) -> list[Json]:
     try:
-        return [encode(wrapper.__tensor_flatten__()[1], ())]
+        _, context = wrapper.__tensor_flatten__()
+        return [encode(context, ())]
     except (CaptureError, TypeError):  # it is needed only where the program has no such tensor yet
         return []
 
@@ -75,26 +80,29 @@ def _is_packed(wrapper: torch.Tensor) -> bool:
 def misfit(note: Mapping[str, Any] | None, tensor: torch.Tensor) -> str:
     """Return why the item with this note cannot be copied into a tensor; empty if it can."""
     wrapper = wrapper_in(tensor)
-    then = note["class"] if note else "plain tensor"
-    now = "plain tensor" if wrapper is None else _label(type(wrapper))
-    if then != now:
+    saved_class = note["class"] if note else "plain tensor"
+    current_class = "plain tensor" if wrapper is None else _label(type(wrapper))
+    if saved_class != current_class:
         is_packed = (note is not None and note["is_packed"]) or (wrapper is not None and _is_packed(wrapper))
         if not is_packed:
             return ""
-        return f"was captured as a {then}, but here it is a {now}"
-    if note is not None and note["context"] != (context := _context(wrapper)):
-        return f"was captured with the settings {note['context']}, but here it has {context}"
+        return f"was captured as a {saved_class}, but here it is a {current_class}"
+
+    if note is not None:
+        context = _context(wrapper)
+        if note["context"] != context:
+            return f"was captured with the settings {note['context']}, but here it has {context}"
     return ""
 
 
 def made_of(note: Mapping[str, Any], inner: dict[str, torch.Tensor]) -> torch.Tensor | None:
     """Return a new tensor. None if that is not possible: nothing is imported for it."""
-    kind: Any = next((each for each in subclasses(torch.Tensor) if _label(each) == note["class"]), None)
-    if kind is None or not note["context"]:
+    cls: Any = next((subclass for subclass in subclasses(torch.Tensor) if _label(subclass) == note["class"]), None)
+    if cls is None or not note["context"]:
         return None
     context = decode(note["context"][0], lambda *_: torch.empty(0))
-    made: torch.Tensor = kind.__tensor_unflatten__(inner, context, torch.Size(note["shape"]), tuple(note["stride"]))
-    return made
+    tensor: torch.Tensor = cls.__tensor_unflatten__(inner, context, torch.Size(note["shape"]), tuple(note["stride"]))
+    return tensor
 
 
 def _label(kind: type) -> str:

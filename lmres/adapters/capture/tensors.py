@@ -80,7 +80,9 @@ def as_bytes(tensor: torch.Tensor) -> bytes:
 
 def borrowed(tensor: torch.Tensor) -> memoryview:
     """Return the memory of a contiguous tensor on the CPU, to read while the tensor lives. Works without NumPy."""
-    view: memoryview = _memory_at(_address(tensor), tensor.nbytes, _READ_ONLY) if tensor.numel() else memoryview(b"")
+    if not tensor.numel():
+        return memoryview(b"")
+    view: memoryview = _memory_at(_address(tensor), tensor.nbytes, _READ_ONLY)
     return view
 
 
@@ -99,8 +101,8 @@ def _address(tensor: torch.Tensor) -> int:
 
 def bytes_of(tensor: torch.Tensor) -> torch.Tensor:
     """Return the contents as a flat tensor of bytes: the same memory, unless the tensor is not contiguous."""
-    whole = bits(tensor).contiguous()
-    return whole.as_strided((whole.numel(),), (1,)).view(torch.uint8)  # ``view`` keeps any stride of a single element
+    dense = bits(tensor).contiguous()
+    return dense.as_strided((dense.numel(),), (1,)).view(torch.uint8)  # ``view`` keeps any stride of a single element
 
 
 def dtensor_class() -> type[torch.Tensor] | None:
@@ -115,22 +117,23 @@ _plain: dict[type, bool] = {torch.Tensor: True, torch.nn.Parameter: True}
 
 def local(tensor: torch.Tensor, where: str) -> torch.Tensor:
     """Return the part of a tensor that this process holds. Raises CaptureError if it cannot be captured exactly."""
-    kind = type(tensor)
-    plain = _plain.get(kind)
-    if plain is None:
-        if issubclass(kind, torch.nn.parameter.UninitializedTensorMixin):
-            raise CaptureError(f"{where} has no size yet ({kind.__name__}): run one forward first")
-        sharded = dtensor_class()
-        if sharded is not None and issubclass(kind, sharded):
+    cls = type(tensor)
+    is_plain = _plain.get(cls)
+    if is_plain is None:
+        if issubclass(cls, torch.nn.parameter.UninitializedTensorMixin):
+            raise CaptureError(f"{where} has no size yet ({cls.__name__}): run one forward first")
+        dtensor_cls = dtensor_class()
+        if dtensor_cls is not None and issubclass(cls, dtensor_cls):
             return local(tensor._local_tensor, where)
-        if kind.__name__ == "AsyncCollectiveTensor":  # the output of a parallel layer
+        if cls.__name__ == "AsyncCollectiveTensor":  # the output of a parallel layer
             return local(tensor.trigger_wait(), where)
-        function = getattr(kind.__torch_function__, "__func__", kind.__torch_function__)
-        plain = function in _PLAIN_FUNCTION and kind.__torch_dispatch__ is _PLAIN_DISPATCH
-        _plain[kind] = plain
-    if not plain:
+        function = getattr(cls.__torch_function__, "__func__", cls.__torch_function__)
+        is_plain = function in _PLAIN_FUNCTION and cls.__torch_dispatch__ is _PLAIN_DISPATCH
+        _plain[cls] = is_plain
+
+    if not is_plain:
         raise UnsupportedState(
-            f"{where} is a {kind.__module__}.{kind.__qualname__}, a tensor class with its own operations; only "
+            f"{where} is a {cls.__module__}.{cls.__qualname__}, a tensor class with its own operations; only "
             "plain tensors, DTensor and classes with __tensor_flatten__ can be captured"
         )
     if tensor.layout is not torch.strided:
@@ -180,8 +183,10 @@ def bits(tensor: torch.Tensor) -> torch.Tensor:
 
 def stored(tensor: torch.Tensor) -> torch.Tensor:
     """Return the real numbers in a tensor's memory, without a copy. Those of a lazy negation have the other sign."""
-    tensor = tensor.conj() if tensor.is_conj() else tensor
-    tensor = torch._neg_view(tensor) if tensor.is_neg() else tensor
+    if tensor.is_conj():
+        tensor = tensor.conj()
+    if tensor.is_neg():
+        tensor = torch._neg_view(tensor)
     if tensor.is_complex():
         return torch.view_as_real(tensor)
     return tensor
@@ -192,8 +197,8 @@ def extremes(tensor: torch.Tensor) -> torch.Tensor:
 
     torch cannot reduce these types. But each spells infinity and NaN with the highest bits of a sign, or with 0x80."""
     signed = tensor.view(torch.int8)
-    found = torch.stack([signed.amax(), signed.amin(), tensor.view(torch.uint8).amax().view(torch.int8)])
-    return found.view(tensor.dtype).float()
+    extreme_bits = torch.stack([signed.amax(), signed.amin(), tensor.view(torch.uint8).amax().view(torch.int8)])
+    return extreme_bits.view(tensor.dtype).float()
 
 
 def is_finite(tensor: torch.Tensor) -> bool:
@@ -201,24 +206,31 @@ def is_finite(tensor: torch.Tensor) -> bool:
     overflowed, and then the smallest and largest value decide."""
     if not tensor.numel() or not (tensor.is_floating_point() or tensor.is_complex()):
         return True
-    wide = torch.view_as_real(tensor) if tensor.is_complex() else tensor
-    wide = extremes(wide) if wide.element_size() == 1 else wide
-    return math.isfinite(scalar(wide.sum())) or all(math.isfinite(scalar(extreme)) for extreme in torch.aminmax(wide))
+    if tensor.is_complex():
+        tensor = torch.view_as_real(tensor)
+    if tensor.element_size() == 1:
+        tensor = extremes(tensor)
+
+    if math.isfinite(scalar(tensor.sum())):
+        return True
+    return all(math.isfinite(scalar(extreme)) for extreme in torch.aminmax(tensor))
 
 
 def is_zero(tensor: torch.Tensor) -> bool:
     """Return whether every element is +0."""
     if tensor.numel() == 0:
         return True
-    whole = bits(tensor)
-    some = whole[tuple(slice(None, None, size // 32 | 1) for size in whole.shape)]
-    return not scalar(some.any()) and not scalar(whole.any())  # so most gradients need not be read completely
+    integers = bits(tensor)
+    sample = integers[tuple(slice(None, None, size // 32 | 1) for size in integers.shape)]
+    if scalar(sample.any()):  # so most gradients need not be read completely
+        return False
+    return not scalar(integers.any())
 
 
 def spec_of(tensor: torch.Tensor) -> ShardSpec | None:
     """Return where a shard belongs, as JSON; None for a plain tensor."""
-    sharded = dtensor_class()
-    if sharded is None or not isinstance(tensor, sharded):
+    dtensor_cls = dtensor_class()
+    if dtensor_cls is None or not isinstance(tensor, dtensor_cls):
         return None
     mesh = tensor.device_mesh
     return {
@@ -233,5 +245,6 @@ def without_replica(spec: ShardSpec | None) -> ShardSpec | None:
     """Return what ``spec_of`` does, without the coordinates that only tell replicas of the same shard apart."""
     if spec is None or len(spec["coordinate"]) != len(spec["placements"]):
         return spec  # not a shard, or this rank is not in the mesh
-    place = [at for at, kind in zip(spec["coordinate"], spec["placements"], strict=True) if kind != REPLICATE]
-    return {**spec, "coordinate": place}
+    axes = zip(spec["coordinate"], spec["placements"], strict=True)
+    coordinate = [index for index, placement in axes if placement != REPLICATE]
+    return {**spec, "coordinate": coordinate}

@@ -48,7 +48,8 @@ _SETUP = "settings of the set-up"
 _PACKED = b"\x95"
 """MessagePack's list of five. The first release began with the size of torch's state, which is an even number."""
 _FIRST_HEADER = struct.Struct("<III?d?iBd")
-_IN_USE, _NOT_IN_USE = 1 << 62, -2
+_IN_USE = 1 << 62
+_NOT_IN_USE = -2
 """Steps of the last use, for objects of which it is not known."""
 _WRAPPERS = dict.fromkeys(("DistributedDataParallel", "DataParallel", "DeepSpeedEngine"), "module.")
 _WRAPPERS["OptimizedModule"] = "_orig_mod.module."
@@ -62,6 +63,7 @@ def upgrade_header(meta: dict[str, Any]) -> None:
             f"the saved state has format {meta['format']!r:.40}, and this lmres reads formats 1 to {FORMAT}: use the"
             " lmres that wrote it, or a newer one"
         )
+
     meta.setdefault("extra_states", [])
     if meta["format"] < 4:
         meta["state_dicts"] = []
@@ -92,11 +94,16 @@ def repacked(data: bytes) -> bytes:
     """Return the packed random generators of any release as ``rng.pack`` packs them."""
     if data.startswith(_PACKED) or len(data) < _FIRST_HEADER.size:
         return data
-    size, version, words, has_gauss, gauss, has_numpy, *of_numpy = _FIRST_HEADER.unpack_from(data)
-    rest = data[_FIRST_HEADER.size :]
-    end = size + 4 * words
-    numpys = (rest[end:], *of_numpy) if has_numpy else None
-    return msgspec.msgpack.encode((rest[:size], version, rest[size:end], gauss if has_gauss else None, numpys))
+
+    torch_size, version, num_words, has_gauss, gauss, has_numpy, *numpy_scalars = _FIRST_HEADER.unpack_from(data)
+    body = data[_FIRST_HEADER.size :]
+    python_end = torch_size + 4 * num_words
+    if not has_gauss:
+        gauss = None
+    numpy_state = None
+    if has_numpy:
+        numpy_state = (body[python_end:], *numpy_scalars)
+    return msgspec.msgpack.encode((body[:torch_size], version, body[torch_size:python_end], gauss, numpy_state))
 
 
 # -- from f634b89 to c543680 -------------------------------------------------------------------------------------------
@@ -104,25 +111,31 @@ def repacked(data: bytes) -> bytes:
 
 def _pack_generators(meta: dict[str, Any], tensors: Tensors) -> None:
     """Make one item of the process's generators, which had one each."""
-    old = meta["rng"]
-    words, version, gauss = old["python"]
-    numpys = old["numpy"] and (as_bytes(tensors[old["numpy"][0]]), *old["numpy"][1:])
-    packed = as_bytes(tensors[old["torch"]]), version, as_bytes(tensors[words]), gauss, numpys
+    old_rng = meta["rng"]
+    words_item, version, gauss = old_rng["python"]
+    numpy_state = old_rng["numpy"]
+    if numpy_state:
+        key_item, *scalars = numpy_state
+        numpy_state = (as_bytes(tensors[key_item]), *scalars)
+
+    packed = as_bytes(tensors[old_rng["torch"]]), version, as_bytes(tensors[words_item]), gauss, numpy_state
     tensors["rng.cpu"] = _tensor(msgspec.msgpack.encode(packed))
-    meta["rng"] = {"cpu": "rng.cpu", "cuda": old["cuda"]}
+    meta["rng"] = {"cpu": "rng.cpu", "cuda": old_rng["cuda"]}
 
 
 def _rewrite_notes(meta: dict[str, Any], tensors: Tensors) -> None:
     notes = json.loads(meta["extra"])
     items = dict(meta["extra_tensors"])
-    first = json.loads(as_bytes(tensors[items[FIRST_VALUES]]))
+    baseline = json.loads(as_bytes(tensors[items[FIRST_VALUES]]))
     generators = _split(as_bytes(tensors[items[GENERATORS]]), notes.pop("initial_rng"), notes.pop("loaders"))
     _set_note(meta, tensors, GENERATORS, msgspec.msgpack.encode(generators))
-    _set_note(meta, tensors, FIRST_VALUES, json.dumps({path: _value(each) for path, each in first.items()}).encode())
+    baseline = {path: _value(encoded) for path, encoded in baseline.items()}
+    _set_note(meta, tensors, FIRST_VALUES, json.dumps(baseline).encode())
     _set_note(meta, tensors, FIRST_SAMPLES, b"{}")
-    others = ("optimizers", "schedulers", "scalers")
+
+    other_kinds = ("optimizers", "schedulers", "scalers")
     notes |= {
-        "changed": {path: _value(each) for path, each in notes["changed"].items()},
+        "changed": {path: _value(encoded) for path, encoded in notes["changed"].items()},
         "python_generators": {path: _generator(state) for path, state in notes["python_generators"].items()},
         "offsets": {},
         "first_generators": {},
@@ -131,7 +144,7 @@ def _rewrite_notes(meta: dict[str, Any], tensors: Tensors) -> None:
         "lost_times": [],
         "living": {
             "roots": _roots(meta["roots"]),
-            **{kind: [(at + 1, _IN_USE) for at in range(len(meta[kind]))] for kind in others},
+            **{kind: [(index + 1, _IN_USE) for index in range(len(meta[kind]))] for kind in other_kinds},
         },
         "may_lack_tensors": True,
     }
@@ -141,29 +154,32 @@ def _rewrite_notes(meta: dict[str, Any], tensors: Tensors) -> None:
 def _split(data: bytes, initial: int, iterators: list[list[int]]) -> tuple[bytes, dict[int, Any]]:
     """Return the generators of the first start, and the notes of the iterators. Their loader, their number of batches
     and their place are not known, which is noted as 0."""
-    at = initial
+    offset = initial
     notes = {}
     for number, delivered, *sizes in iterators:
         states = []
         for size in sizes:
-            states.append(repacked(data[at : at + size]))
-            at += size
+            states.append(repacked(data[offset : offset + size]))
+            offset += size
         notes[number] = delivered, states, 0, 0, 0
     return repacked(data[:initial]), notes
 
 
 def _roots(roots: list[dict[str, Any]]) -> list[tuple[int, int]]:
     """Return number and last use of each root. A part of an earlier root counted as a root too; now it has none."""
-    found = []
+    usages = []
     count = 0
-    earlier = list[set[str]]()
+    earlier_roots = list[set[str]]()
     for root in roots:
         items = {item for _, item in (*root["parameters"], *root["buffers"])}
-        is_part = bool(items) and any(items <= each for each in earlier)
-        count += not is_part
-        found.append((0, _NOT_IN_USE) if is_part else (count, _IN_USE))
-        earlier.append(items)
-    return found
+        is_submodule = bool(items) and any(items <= earlier_items for earlier_items in earlier_roots)
+        if is_submodule:
+            usages.append((0, _NOT_IN_USE))
+        else:
+            count += 1
+            usages.append((count, _IN_USE))
+        earlier_roots.append(items)
+    return usages
 
 
 def _value(spelled: Any) -> Any:
@@ -183,7 +199,8 @@ def _generator(spelled: dict[str, Any]) -> Any:
     """Return the state of a generator that the program has made, as ``rng.state_of`` does."""
     ((kind, state),) = spelled.items()
     if kind == "python":
-        return {"tuple": [state[0], {"tuple": state[1]}, state[2]]}
+        version, words, gauss = state
+        return {"tuple": [version, {"tuple": words}, gauss]}
     return _of_numpy(state)
 
 
@@ -206,22 +223,30 @@ def _of_numpy(state: Any) -> Any:
 def _add_notes(meta: dict[str, Any], tensors: Tensors) -> None:
     notes = json.loads(meta["extra"])
     items = dict(meta["extra_tensors"])
-    set_up = json.loads(as_bytes(tensors[items[_SETUP]]))
-    used = notes["living"]
-    _set_note(meta, tensors, _FIRST_RNG, msgspec.msgpack.decode(as_bytes(tensors[items[GENERATORS]]))[0])
-    has_state = [root["parameters"] or root["buffers"] for root in meta["roots"]]
-    used = used | {
-        "roots": [pair if has else (0, _NOT_IN_USE) for pair, has in zip(used["roots"], has_state, strict=True)]
-    }
+    setup = json.loads(as_bytes(tensors[items[_SETUP]]))
+    initial_rng, *_ = msgspec.msgpack.decode(as_bytes(tensors[items[GENERATORS]]))
+    _set_note(meta, tensors, _FIRST_RNG, initial_rng)
+
+    last_used_steps: dict[str, list[int]] = {}
+    for kind, usages in notes["living"].items():
+        steps = [step for _, step in usages]
+        if kind == "roots":
+            last_used_steps[kind] = [
+                step if root["parameters"] or root["buffers"] else _NOT_IN_USE
+                for step, root in zip(steps, meta["roots"], strict=True)
+            ]
+        else:
+            last_used_steps[kind] = [0 if step == _IN_USE else step for step in steps]
+
     notes |= {
-        "set_up": set_up | {"life": notes["life"], "generators": notes["first_generators"], "files": []},
+        "set_up": setup | {"life": notes["life"], "generators": notes["first_generators"], "files": []},
         "learned": {key: value for key, value in notes["learned"].items() if key.startswith(_STILL_LEARNED)},
-        "used": {
-            kind: [0 if step == _IN_USE and kind != "roots" else step for _, step in pairs]
-            for kind, pairs in used.items()
-        },
+        "used": last_used_steps,
         "is_in_loop": True,
-        "unsought": f"an older lmres wrote the state (format {meta['format']}), which has no record of the loops",
+        "unsought": (
+            f"an older lmres wrote the state (format {meta['format']}), which does not record the position in the"
+            " training loop"
+        ),
     }
     meta["extra"] = json.dumps(notes)
 
@@ -231,7 +256,8 @@ def _add_notes(meta: dict[str, Any], tensors: Tensors) -> None:
 
 def _set_note(meta: dict[str, Any], tensors: Tensors, name: str, data: bytes) -> None:
     items = dict(meta["extra_tensors"])
-    tensors[items.setdefault(name, f"x.{name}")] = _tensor(data)
+    item = items.setdefault(name, f"x.{name}")
+    tensors[item] = _tensor(data)
     meta["extra_tensors"] = list(map(list, items.items()))
 
 

@@ -40,7 +40,7 @@ MAX_DEPTH = 64
 _AS_IS = (type(None), bool, int, str)
 _SEQUENCES: dict[type, str] = {tuple: "tuple", frozenset: "frozenset", set: "set", torch.Size: "size"}
 _MAPPINGS: dict[type, str] = {dict: "dict", OrderedDict: "ordered", Counter: "counter"}
-_MAKE = {name: made for made, name in (_SEQUENCES | _MAPPINGS).items()}
+_MAKE = {name: cls for cls, name in (_SEQUENCES | _MAPPINGS).items()}
 _FROM_TEXT = {"float": float, "bytes": bytes.fromhex, "bytearray": bytearray.fromhex, "device": torch.device}
 _NUMPY_KINDS = "biufc"
 
@@ -56,82 +56,96 @@ def _no_tensor(*_: object) -> NoReturn:
 
 def encode(value: Any, path: Path, put: Put = _no_tensor, depth: int = 0, *, with_objects: bool = False) -> Json:
     """Return a value as JSON. ``put`` stores a tensor and returns the name of its item."""
-    kind: type = type(value)
-    if kind in _AS_IS:
+    cls: type = type(value)
+    if cls in _AS_IS:
         plain: Json = value
         return plain
     if isinstance(value, torch.Tensor):
         return {"tensor": put(value, path)}
-    if kind is float:
+    if cls is float:
         return value if math.isfinite(value) else {"float": repr(value)}
+
     if depth >= MAX_DEPTH:
         raise CaptureError(f"{spelled(path)} is nested deeper than {MAX_DEPTH} levels, or contains itself")
-    inner = functools.partial(encode, put=put, depth=depth + 1, with_objects=with_objects)
+    encode_child = functools.partial(encode, put=put, depth=depth + 1, with_objects=with_objects)
     if isinstance(value, (list, tuple, set, frozenset, deque)):
-        # The elements of a set have no order of their own.
-        parts: Iterable[object] = sorted(value, key=repr) if isinstance(value, (set, frozenset)) else value
-        encoded = [inner(part, (*path, index)) for index, part in enumerate(parts)]
-        if kind is list:
+        children: Iterable[object] = value
+        if isinstance(value, (set, frozenset)):
+            # The elements of a set have no order of their own.
+            children = sorted(value, key=repr)
+        encoded = [encode_child(child, (*path, index)) for index, child in enumerate(children)]
+        if cls is list:
             return encoded
         if isinstance(value, deque):
             return {"deque": [value.maxlen, encoded]}
-        if kind in _SEQUENCES:
-            return {_SEQUENCES[kind]: encoded}
-    if kind in _MAPPINGS:
-        pairs = [[inner(key, (*path, "key")), inner(part, (*path, key))] for key, part in value.items()]
-        return {_MAPPINGS[kind]: pairs}
-    if kind in (bytes, bytearray):
-        return {"bytes" if kind is bytes else "bytearray": value.hex()}
-    if kind is io.BytesIO:
+        if cls in _SEQUENCES:
+            return {_SEQUENCES[cls]: encoded}
+    if cls in _MAPPINGS:
+        pairs = [[encode_child(key, (*path, "key")), encode_child(child, (*path, key))] for key, child in value.items()]
+        return {_MAPPINGS[cls]: pairs}
+
+    if cls is bytes:
+        return {"bytes": value.hex()}
+    if cls is bytearray:
+        return {"bytearray": value.hex()}
+    if cls is io.BytesIO:
         return {"buffer": value.getvalue().hex()}
     if isinstance(value, torch.dtype):
         return {"dtype": str(value).removeprefix("torch.")}
     if isinstance(value, torch.device):
         return {"device": str(value)}
-    if with_objects and depth and _plain_class(kind.__module__, kind.__qualname__) is kind:
-        return {"object": [kind.__module__, kind.__qualname__, inner(vars(value), path)]}
+    if with_objects and depth and _plain_class(cls.__module__, cls.__qualname__) is cls:
+        return {"object": [cls.__module__, cls.__qualname__, encode_child(vars(value), path)]}
+
     numpy = sys.modules.get("numpy")
-    if numpy and (kind is numpy.ndarray or isinstance(value, numpy.generic)) and value.dtype.kind in _NUMPY_KINDS:
-        shape = list(value.shape) if kind is numpy.ndarray else None
+    if numpy and (cls is numpy.ndarray or isinstance(value, numpy.generic)) and value.dtype.kind in _NUMPY_KINDS:
+        shape = list(value.shape) if cls is numpy.ndarray else None
         return {"numpy": [value.dtype.str, shape, value.tobytes().hex()]}
     raise CaptureError(
-        f"{spelled(path)} is a {kind.__module__}.{kind.__qualname__}: only tensors, numbers, text, None and "
+        f"{spelled(path)} is a {cls.__module__}.{cls.__qualname__}: only tensors, numbers, text, None and "
         "lists, tuples, sets and dictionaries of those can be captured"
     )
 
 
 def _plain_class(module: str, name: str) -> Any:
     """Return an imported class whose objects are nothing but their attributes, so that making one runs no code."""
-    is_allowed = module.partition(".")[0] not in (*sys.stdlib_module_names, "torch", "lmres")
-    kind: Any = getattr(sys.modules.get(module), "__dict__", {}).get(name) if is_allowed else None
-    is_plain = getattr(kind, "__new__", None) is object.__new__ and type(kind) is type and kind.__dictoffset__
-    if is_plain and not any(hasattr(kind, each) for each in ("__slots__", "__del__")):
-        return kind
-    return None
+    package = module.partition(".")[0]
+    if package in sys.stdlib_module_names or package in ("torch", "lmres"):
+        return None
+
+    cls: Any = getattr(sys.modules.get(module), "__dict__", {}).get(name)
+    is_plain = getattr(cls, "__new__", None) is object.__new__ and type(cls) is type and cls.__dictoffset__
+    if not is_plain or hasattr(cls, "__slots__") or hasattr(cls, "__del__"):
+        return None
+    return cls
 
 
 def decode(value: Any, get: Get = _no_tensor, into: object = None) -> Any:
     """Return the original value. ``get(item, into)`` provides a tensor; ``into`` is the object now in its place."""
     if isinstance(value, list):
-        places = dict(enumerate(into)) if isinstance(into, (list, tuple)) else {}
-        return [decode(part, get, places.get(index)) for index, part in enumerate(value)]
+        current_by_index = dict(enumerate(into)) if isinstance(into, (list, tuple)) else {}
+        return [decode(child, get, current_by_index.get(index)) for index, child in enumerate(value)]
     if not isinstance(value, dict):
         return value
+
     ((kind, body),) = value.items()
     match kind:
         case "tensor":
             return get(body, into)
         case _ if kind in _FROM_TEXT:
             return _FROM_TEXT[kind](body)
-        case "tuple" | "set" | "frozenset" | "size":
-            return _MAKE[kind](decode(body, get, into if kind == "tuple" else None))
+        case "tuple":
+            return tuple(decode(body, get, into))
+        case "set" | "frozenset" | "size":
+            return _MAKE[kind](decode(body, get))
         case "dict" | "ordered" | "counter":
             keys = [decode(key, get) for key, _ in body]
             current: dict[object, object] = into if isinstance(into, dict) else {}
-            items = {key: decode(part, get, current.get(key)) for key, (_, part) in zip(keys, body, strict=True)}
+            items = {key: decode(child, get, current.get(key)) for key, (_, child) in zip(keys, body, strict=True)}
             return _MAKE[kind](items)
         case "deque":
-            return deque(decode(body[1], get), maxlen=body[0])
+            maxlen, elements = body
+            return deque(decode(elements, get), maxlen=maxlen)
         case "buffer":
             return io.BytesIO(bytes.fromhex(body))
         case "dtype":
@@ -139,15 +153,21 @@ def decode(value: Any, get: Get = _no_tensor, into: object = None) -> Any:
                 return DTYPES[body]
             return getattr(torch, body)
         case "object":
-            if (made := _plain_class(*body[:2])) is None:
-                raise CaptureError(f"the state has a {body[1]} of the module {body[0]}, which is not imported")
-            vars(made := object.__new__(made)).update(decode(body[2], get, getattr(into, "__dict__", None)))
-            return made
+            module_name, class_name, attributes = body
+            cls = _plain_class(module_name, class_name)
+            if cls is None:
+                raise CaptureError(
+                    f"the saved state has a {class_name} of the module {module_name}, which is not imported"
+                )
+            instance = object.__new__(cls)
+            vars(instance).update(decode(attributes, get, getattr(into, "__dict__", None)))
+            return instance
         case "numpy":
             import numpy
 
-            array = numpy.frombuffer(bytes.fromhex(body[2]), dtype=body[0])
-            if body[1] is None:
+            dtype, shape, hex_data = body
+            array = numpy.frombuffer(bytes.fromhex(hex_data), dtype=dtype)
+            if shape is None:
                 return array[0]
-            return array.reshape(body[1]).copy()
-    raise CaptureError(f"'{kind}' is not a kind of value in this format")
+            return array.reshape(shape).copy()
+    raise CaptureError(f"the saved state has a value of the unknown type '{kind}'")
