@@ -29,10 +29,8 @@ class InputHooks:
         return self._added > 0
 
     def add(self, module: Module, record: Record) -> None:
-        if not self._added and (compiler := sys.modules.get("torch._dynamo.callback")) is not None:
-            handler = compiler.callback_handler
-            self._callbacks.callback(handler.remove_start_callback, handler.register_start_callback(self._take_off))
-            self._callbacks.callback(handler.remove_end_callback, handler.register_end_callback(self._put_back))
+        if not self._added:
+            self._register_compiler_callbacks()
         self._added += 1
         self._waiting[self._added] = (module, record)
         self._put_on(self._added)
@@ -44,19 +42,33 @@ class InputHooks:
         with contextlib.suppress(ValueError):  # the program has reset the compiler, which removes all callbacks
             self._callbacks.close()
 
+    def _register_compiler_callbacks(self) -> None:
+        dynamo_callbacks = sys.modules.get("torch._dynamo.callback")
+        if dynamo_callbacks is None:
+            return
+
+        handler = dynamo_callbacks.callback_handler
+        on_start = handler.register_start_callback(self._take_off)
+        self._callbacks.callback(handler.remove_start_callback, on_start)
+        on_end = handler.register_end_callback(self._put_back)
+        self._callbacks.callback(handler.remove_end_callback, on_end)
+
     def _put_on(self, key: int) -> None:
         def hook(module: Module, args: object, kwargs: object) -> None:
             if torch.compiler.is_compiling():  # a tracer without callbacks, such as torch.export
                 return
             with contextlib.suppress(Exception):  # the module then counts as not called
                 self._handles.pop(key).remove()
-                self._waiting.pop(key)[1](args, kwargs)
+                _, record = self._waiting.pop(key)
+                record(args, kwargs)
 
-        self._handles[key] = self._waiting[key][0].register_forward_pre_hook(hook, with_kwargs=True)
+        target, _ = self._waiting[key]
+        self._handles[key] = target.register_forward_pre_hook(hook, with_kwargs=True)
 
     def _take_off(self, compilation: object = None) -> None:
         while self._handles:
-            self._handles.popitem()[1].remove()
+            _, handle = self._handles.popitem()
+            handle.remove()
 
     def _put_back(self, compilation: object) -> None:
         for key in self._waiting:

@@ -55,57 +55,64 @@ class NotComparable(Exception):
 @contextlib.contextmanager
 def deterministic() -> Iterator[None]:
     """Use deterministic kernels where they exist."""
-    before = torch.are_deterministic_algorithms_enabled(), torch.is_deterministic_algorithms_warn_only_enabled()
+    was_enabled = torch.are_deterministic_algorithms_enabled()
+    was_warn_only = torch.is_deterministic_algorithms_warn_only_enabled()
     cudnn = torch.backends.cudnn
-    flags = cudnn.benchmark, cudnn.deterministic
+    saved_benchmark = cudnn.benchmark
+    saved_deterministic = cudnn.deterministic
     try:
         # The public function also overwrites a setting of Inductor.
-        torch._C._set_deterministic_algorithms(True, warn_only=before[1] or not before[0])
+        torch._C._set_deterministic_algorithms(True, warn_only=was_warn_only or not was_enabled)
         cudnn.benchmark = False
         cudnn.deterministic = True
         yield
     finally:
-        cudnn.benchmark, cudnn.deterministic = flags
-        torch._C._set_deterministic_algorithms(before[0], warn_only=before[1])
+        cudnn.benchmark = saved_benchmark
+        cudnn.deterministic = saved_deterministic
+        torch._C._set_deterministic_algorithms(was_enabled, warn_only=was_warn_only)
 
 
 @contextlib.contextmanager
 def only_comparable() -> Iterator[None]:
     """Apply the rules of this module. Raises NotComparable."""
     cudnn = torch.backends.cudnn
-    me = threading.get_ident()
+    replay_thread = threading.get_ident()
     alerts = []
     # cuDNN's plans are cached by shapes and by the deterministic flag, however they were chosen.
     is_tuned = cudnn.benchmark and (cudnn.deterministic or torch.are_deterministic_algorithms_enabled())
-    show = warnings.showwarning
+    original_showwarning = warnings.showwarning
 
-    def note(message: Warning | str, *where: Any) -> None:
-        if threading.get_ident() == me:
+    def on_warning(message: Warning | str, *details: Any) -> None:
+        if threading.get_ident() == replay_thread:
             if _ALERT in str(message):
                 alerts.append(str(message))
         elif _ALERT not in str(message):  # the other thread has not asked for deterministic kernels
-            show(message, *where)
+            original_showwarning(message, *details)
 
     # A thread of autograd would get its own workspace of cuBLAS for our stream, and its warnings would be lost.
     with warnings.catch_warnings(), torch.autograd.set_multithreading_enabled(False):
         warnings.filterwarnings("always", f".*{_ALERT}")
-        noting = patches.Within(table.REPLAY_WARNINGS, warnings, {"showwarning": note})
-        with noting, deterministic(), _Kernels(is_tuned=is_tuned):
+        patch = patches.Within(table.REPLAY_WARNINGS, warnings, {"showwarning": on_warning})
+        with patch, deterministic(), _Kernels(is_tuned=is_tuned):
             yield
+
     if alerts:
-        raise NotComparable(f"{alerts[0].split()[0]} has no deterministic kernel")
+        op_name = alerts[0].split()[0]
+        raise NotComparable(f"{op_name} has no deterministic kernel")
 
 
 def check_graph(outputs: Iterable[torch.Tensor]) -> None:
     """Raise NotComparable if an autograd function has computed these outputs. It may start kernels that torch does not
     see."""
-    waiting = [tensor.grad_fn for tensor in outputs]
+    stack = [tensor.grad_fn for tensor in outputs]
     seen = {None}
-    while waiting:
-        if (node := waiting.pop()) in seen:
+    while stack:
+        node = stack.pop()
+        if node in seen:
             continue
         seen.add(node)
-        waiting += [following for following, _ in node.next_functions]
+        stack += [next_node for next_node, _ in node.next_functions]
+
         function = getattr(node, "_forward_cls", None)
         if function is not None and not function.__module__.startswith(_WITHOUT_KERNELS):
             raise NotComparable(f"{function.__name__} may use kernels that are not deterministic")
@@ -128,32 +135,42 @@ class _Kernels(TorchDispatchMode):  # type: ignore[misc]
         if func.namespace not in _NAMESPACES:
             raise NotComparable(f"{func} may use kernels that are not deterministic")
         if self._is_tuned and "convolution" in name:
-            raise NotComparable("cudnn.benchmark may choose another kernel on each rank")
+            raise NotComparable("cudnn.benchmark may choose a different kernel on each rank")
         if _waits(func, name, args, kwargs):
             raise NotComparable(f"it makes the host wait for the device ({func})")
+
         if "attention" in name and name.endswith("backward"):
             # Tensors of the gradients' shapes, so that the layers before and after are still compared.
-            incoming, query, key, value = args[:4]
-            found = [(incoming if incoming.shape == query.shape else query).clone(), key.clone(), value.clone()]
-            return *found, *[None] * (len(func._schema.returns) - len(found))
-        if name == "native_dropout" and args[2] is not False and args[1] < 1:
+            grad_output, query, key, value = args[:4]
+            grad_query = grad_output if grad_output.shape == query.shape else query
+            gradients = [grad_query.clone(), key.clone(), value.clone()]
+            padding = [None] * (len(func._schema.returns) - len(gradients))
+            return *gradients, *padding
+
+        if name == "native_dropout":
             # Torch's fused dropout names no generator. This one draws from the one that the replay seeds and restores.
-            tensor = args[0]
-            kept = 1 - args[1]
-            mask = torch.empty_like(tensor, dtype=torch.bool).bernoulli_(kept)
-            return (tensor * mask).mul_(1 / kept), mask
+            tensor, drop_probability, train = args
+            if train is not False and drop_probability < 1:
+                keep_probability = 1 - drop_probability
+                mask = torch.empty_like(tensor, dtype=torch.bool).bernoulli_(keep_probability)
+                return (tensor * mask).mul_(1 / keep_probability), mask
         return func(*args, **kwargs)
 
 
 def _waits(func: OpOverload, name: str, args: Sequence[torch.Tensor], kwargs: dict[str, Any]) -> bool:
     """Return whether the host would wait for the device in this operation."""
     if name == "copy_":
-        return args[0].is_cpu != args[1].is_cpu and not (args[2] if len(args) > 2 else kwargs.get("non_blocking"))
+        target, source = args[:2]
+        non_blocking = args[2] if len(args) > 2 else kwargs.get("non_blocking")
+        return target.is_cpu != source.is_cpu and not non_blocking
     if name == "_to_copy":
-        target = kwargs.get("device") or args[0].device
-        return args[0].is_cpu != (target.type == "cpu") and not kwargs.get("non_blocking")
+        source = args[0]
+        target_device = kwargs.get("device") or source.device
+        return source.is_cpu != (target_device.type == "cpu") and not kwargs.get("non_blocking")
     if name == "index":  # only a mask decides about the shape
-        return not args[0].is_cpu and any(each is not None and each.element_size() == 1 for each in args[1])
+        source, indices = args[:2]
+        return not source.is_cpu and any(index is not None and index.element_size() == 1 for index in indices)
+
     if _READS.isdisjoint(func.tags) or kwargs.get("output_size") is not None:
         return False
     return any(torch.is_tensor(leaf) and not leaf.is_cpu for leaf in pytree.tree_leaves(args))
@@ -184,13 +201,17 @@ class Room:
         """Return how many bytes a replay may take now."""
         if peak := self.note_peak(device):
             return int(USED_SHARE * (peak - torch.cuda.memory_allocated(device.index)))
+
         sizes = [0]  # of the gradients that the step will certainly allocate
         for root in roots:
-            missing = (each for each in root.parameters() if each.requires_grad and each.grad is None)
-            held = [getattr(each, "_local_tensor", each) for each in missing]
-            found = [each.numel() * each.element_size() for each in held if each.device == device]
+            without_grad = (param for param in root.parameters() if param.requires_grad and param.grad is None)
+            shards = [getattr(param, "_local_tensor", param) for param in without_grad]
+            grad_sizes = [shard.numel() * shard.element_size() for shard in shards if shard.device == device]
             # DDP may move each one into its bucket at once.
-            sizes.append(max(found, default=0) if getattr(root, "gradient_as_bucket_view", False) else sum(found))
+            if getattr(root, "gradient_as_bucket_view", False):
+                sizes.append(max(grad_sizes, default=0))
+            else:
+                sizes.append(sum(grad_sizes))
         return max(LEAST_BYTES, int(USED_SHARE * max(sizes)))
 
 
@@ -207,18 +228,28 @@ class MemoryLimit(TorchDispatchMode):  # type: ignore[misc]
         self, func: OpOverload, types: object, args: Sequence[object] = (), kwargs: dict[str, Any] | None = None
     ) -> object:
         kwargs = kwargs or {}
-        given = _on_devices((args, kwargs))
-        target = kwargs.get("device")
-        is_new = any(each.alias_info is None and "Tensor" in str(each.type) for each in func._schema.returns)
-        if not is_new or not (given if target is None else target.type != "cpu"):
+        device_inputs = _on_devices((args, kwargs))
+        allocates = any(output.alias_info is None and "Tensor" in str(output.type) for output in func._schema.returns)
+        if not allocates:
             return func(*args, **kwargs)
-        needed = sum(self._held.values()) + _predicted(func, args, kwargs, given)
-        if needed > self._room:
-            raise NoRoom(f"it needs more device memory than the {self._room} bytes up to the program's own peak")
+
+        target_device = kwargs.get("device")
+        if target_device is None:
+            is_on_host = not device_inputs
+        else:
+            is_on_host = target_device.type == "cpu"
+        if is_on_host:
+            return func(*args, **kwargs)
+
+        needed_bytes = sum(self._held.values()) + _predicted(func, args, kwargs, device_inputs)
+        if needed_bytes > self._room:
+            raise NoRoom(f"it needs more device memory than the {self._room} bytes left below the program's peak usage")
+
         result = func(*args, **kwargs)
-        older = {id(each.untyped_storage()) for each in given}
+        input_storages = {id(tensor.untyped_storage()) for tensor in device_inputs}
         for tensor in _on_devices(result):
-            if id(storage := tensor.untyped_storage()) not in older:
+            storage = tensor.untyped_storage()
+            if id(storage) not in input_storages:
                 self._held[storage] = _size(tensor)
         return result
 
@@ -246,8 +277,9 @@ def _on_meta(value: object) -> object:
 
 def _on_devices(values: object) -> list[torch.Tensor]:
     tensors = filter(torch.is_tensor, pytree.tree_leaves(values))
-    return [each for each in tensors if not each.is_cpu and each.layout is torch.strided]
+    return [tensor for tensor in tensors if not tensor.is_cpu and tensor.layout is torch.strided]
 
 
 def _size(tensor: torch.Tensor) -> int:
-    return int(-(-tensor.untyped_storage().nbytes() // BLOCK_BYTES) * BLOCK_BYTES)
+    blocks = -(-tensor.untyped_storage().nbytes() // BLOCK_BYTES)
+    return int(blocks * BLOCK_BYTES)

@@ -14,12 +14,12 @@ from lmres.adapters.runtime.interrupts import pass_on
 
 def kind() -> str:
     """Return a text that is the same on all ranks whose results are equal bit for bit."""
-    names = [torch.__version__, torch.backends.cpu.get_cpu_capability(), _processor()]
-    names.append(f"{torch.get_num_threads()} threads")
+    properties = [torch.__version__, torch.backends.cpu.get_cpu_capability(), _processor()]
+    properties.append(f"{torch.get_num_threads()} threads")
     if torch.cuda.is_initialized():  # torch.cuda.is_available() would open the driver
         device = torch.cuda.get_device_properties(torch.cuda.current_device())
-        names += [device.name, str(torch.version.cuda), _cudnn()]
-    return ", ".join(names)
+        properties += [device.name, str(torch.version.cuda), _cudnn()]
+    return ", ".join(properties)
 
 
 @lru_cache(maxsize=1)
@@ -36,8 +36,8 @@ def _processor() -> str:
     """Return vendor, family, model and name from ``/proc/cpuinfo``."""
     try:
         with open("/proc/cpuinfo", encoding="utf-8", errors="replace") as lines:
-            first = [line.partition(":") for line in takewhile(str.strip, lines)]
+            first_cpu = [line.partition(":") for line in takewhile(str.strip, lines)]
     except OSError:
         return "unknown"
-    values = {name.strip(): value.strip() for name, _, value in first}
+    values = {name.strip(): value.strip() for name, _, value in first_cpu}
     return " ".join(values.get(name, "") for name in ("vendor_id", "cpu family", "model", "model name", "stepping"))

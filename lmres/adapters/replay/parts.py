@@ -104,20 +104,29 @@ class ReplayPart:
         if self.stand_ins is not None:
             self.stand_in = self.stand_ins.of(_source(self.framework, self.module))
             return _problem_of_stand_in(self.stand_in)
-        self.gathered = self.gathered + 1 if self.framework.is_gathered(self.module) else 0
-        if self.gathered > 1:
-            always = f"{SHARDED}, and its parameters stay gathered between the steps"
+
+        if self.framework.is_gathered(self.module):
+            self.gathered += 1
         else:
-            always = ""
-        return self.framework.replay_problem(self.module) or always
+            self.gathered = 0
+
+        if reason := self.framework.replay_problem(self.module):
+            return reason
+        if self.gathered > 1:
+            return f"{SHARDED}, and its parameters stay gathered between the steps"
+        return ""
 
     def to_compute(self) -> Module | None:
         """Return the module to call, or None if this rank has nothing to compute."""
         if self.stand_ins is not None:
             return copies.copy_of(self.stand_in)
-        likes = [leaf for leaf in (self.seen.leaves if self.seen is not None else []) if isinstance(leaf, Like)]
-        dtype = next((like.dtype for like in likes if like.grad), None)
-        return self.framework.replay_copy(self.module, dtype=dtype, device=likes[0].device if likes else None)
+
+        specs = []
+        if self.seen is not None:
+            specs = [leaf for leaf in self.seen.leaves if isinstance(leaf, Like)]
+        dtype = next((spec.dtype for spec in specs if spec.grad), None)
+        device = specs[0].device if specs else None
+        return self.framework.replay_copy(self.module, dtype=dtype, device=device)
 
 
 @dataclass(slots=True)
@@ -132,19 +141,24 @@ class Parts:
 
     @staticmethod
     def of(roots: list[Module]) -> Parts:
-        found: dict[Hashable, ReplayPart] = {}
-        kinds: dict[Hashable, int] = {}
+        unique_parts: dict[Hashable, ReplayPart] = {}
+        signature_ids: dict[Hashable, int] = {}
         # A module is in several parts, and a model with experts has very many.
-        kind_of = functools.cache(lambda each: kinds.setdefault(signature(each), len(kinds)))
-        for part in (part for i, root in enumerate(roots) for part in _parts(i, root)):
-            key: Hashable = id(part)
-            if part.stand_in is not None:
-                key = part.is_compiled, *((name, kind_of(each)) for name, each in part.stand_in.named_modules())
-            if (first := found.setdefault(key, part)) is not part:
-                first.twins.append(part.module)
-            elif part.stand_in is not None:
-                part.problem = _problem_of_stand_in(part.stand_in)
-        return Parts(list(found.values()))
+        signature_id = functools.cache(lambda module: signature_ids.setdefault(signature(module), len(signature_ids)))
+
+        for index, root in enumerate(roots):
+            for part in _parts(index, root):
+                key: Hashable = id(part)
+                if part.stand_in is not None:
+                    structure = ((name, signature_id(module)) for name, module in part.stand_in.named_modules())
+                    key = part.is_compiled, *structure
+
+                representative = unique_parts.setdefault(key, part)
+                if representative is not part:
+                    representative.twins.append(part.module)
+                elif part.stand_in is not None:
+                    part.problem = _problem_of_stand_in(part.stand_in)
+        return Parts(list(unique_parts.values()))
 
     @property
     def covered(self) -> list[ReplayPart]:
@@ -152,35 +166,45 @@ class Parts:
 
     def problem_of(self, part: ReplayPart) -> str:
         """Return why a part is not covered."""
-        unknown = f"{COMPILED}, and its inputs are not known: {self.untraced}"
-        return part.problem or (unknown if part.is_compiled and self.untraced else "it was not called")
+        if part.problem:
+            return part.problem
+        if part.is_compiled and self.untraced:
+            return f"{COMPILED}, and its inputs are not known: {self.untraced}"
+        return "it was not called"
 
     def weigh(self, roots: list[Module]) -> None:
         """Set the shares of the covered parts."""
-        sizes = {id(each): each.numel() for root in roots for each in root.parameters()}
+        sizes = {id(parameter): parameter.numel() for root in roots for parameter in root.parameters()}
         total = sum(sizes.values()) or 1
-        for part in sorted(self.covered, key=lambda part: sum(1 for _ in part.module.modules())):
-            part.share = sum(sizes.pop(id(each), 0) for module in part.modules for each in module.parameters()) / total
+        smallest_first = sorted(self.covered, key=lambda part: sum(1 for _ in part.module.modules()))
+        for part in smallest_first:
+            parameters = (parameter for module in part.modules for parameter in module.parameters())
+            part.share = sum(sizes.pop(id(parameter), 0) for parameter in parameters) / total
 
     def trace(self, roots: list[Module], arguments: Arguments) -> None:
         """Record the inputs of the compiled parts. ``arguments``: those of the forward that begins now."""
-        hidden = [part for part in self.all if part.is_compiled and not part.problem and part.seen is None]
-        if not hidden:
+        compiled_parts = [part for part in self.all if part.is_compiled and not part.problem and part.seen is None]
+        if not compiled_parts:
             return
-        model = _inner(roots[0])[1]
-        self.untraced = "the program calls several models" if len(roots) > 1 else _problem_inside(model, _obstacle)
+
+        _, model = _inner(roots[0])
+        if len(roots) > 1:
+            self.untraced = "the program calls several models"
+        else:
+            self.untraced = _problem_inside(model, _obstacle)
         if self.untraced:
             return
-        parts = {id(module): part for part in hidden for module in part.modules}
-        stand_ins = hidden[0].stand_ins
+
+        part_by_module = {id(module): part for part in compiled_parts for module in part.modules}
+        stand_ins = compiled_parts[0].stand_ins
         assert stand_ins is not None
         device = stand_ins.device
 
-        def called(key: int, args: object, kwargs: object) -> None:
-            if key in parts:
-                self.record(parts[key], args, kwargs, device)
+        def on_call(module_id: int, args: object, kwargs: object) -> None:
+            if module_id in part_by_module:
+                self.record(part_by_module[module_id], args, kwargs, device)
 
-        self.untraced = trace_inputs(model, stand_ins, arguments, called)
+        self.untraced = trace_inputs(model, stand_ins, arguments, on_call)
 
     def record(self, part: ReplayPart, args: object, kwargs: object, device: torch.device | None = None) -> None:
         """Record the arguments of a call, if they are larger than those recorded before. ``device``: where they would
@@ -192,28 +216,35 @@ class Parts:
         size = sum(leaf.numel() for leaf in leaves if torch.is_tensor(leaf))
         if part.seen is not None and part.seen.size >= size:
             return
-        likes: list[Leaf] = []
+
+        specs: list[Leaf] = []
         for leaf in leaves:
             if type(leaf) in (torch.Tensor, torch.nn.Parameter) or (part.stand_ins and type(leaf).__name__ in _PIECES):
-                like = Like.of(leaf)
-                likes.append(replace(like, device=device or like.device))
+                spec = Like.of(leaf)
+                specs.append(replace(spec, device=device or spec.device))
             elif isinstance(leaf, PLAIN_VALUES):
-                likes.append(leaf)
+                specs.append(leaf)
             else:
-                part.problem = f"an argument is a {type(leaf).__name__}"
+                part.problem = f"an argument is a {type(leaf).__name__}, which replay cannot generate"
                 return
-        numbers = [like for like in likes if isinstance(like, Like) and not like.grad]
-        if numbers and (embedding_size(part.module) is None or any(n.dtype == torch.bool for n in numbers)):
-            part.problem = f"an argument is a tensor of {numbers[0].dtype}"
-            return
+
+        integer_specs = [spec for spec in specs if isinstance(spec, Like) and not spec.grad]
+        if integer_specs:
+            has_mask = any(spec.dtype == torch.bool for spec in integer_specs)
+            if embedding_size(part.module) is None or has_mask:
+                part.problem = f"an argument is a tensor of {integer_specs[0].dtype}, which replay cannot generate"
+                return
+
         part.batch = self.present_batch
-        _see(part, likes, tree, size)
+        _see(part, specs, tree, size)
 
 
 def _see(part: ReplayPart, likes: list[Leaf], tree: pytree.TreeSpec, size: int) -> None:
-    held = [*(like for like in likes if isinstance(like, Like)), *part.module.parameters(), *part.module.buffers()]
-    part.device = next((each.device for each in held if each.device.type == "cuda"), None)
-    part.seen, part.cast = CallInputs(likes, tree, size), _cast(likes)
+    input_specs = [leaf for leaf in likes if isinstance(leaf, Like)]
+    tensors = [*input_specs, *part.module.parameters(), *part.module.buffers()]
+    part.device = next((tensor.device for tensor in tensors if tensor.device.type == "cuda"), None)
+    part.cast = _cast(likes)
+    part.seen = CallInputs(likes, tree, size)
 
 
 def _cast(likes: list[Leaf]) -> tuple[bool, torch.dtype | None]:
@@ -228,56 +259,78 @@ def device_of(leaves: list[Leaf]) -> str:
 
 def embedding_size(module: Module) -> int | None:
     """Return the number of indices that are valid for all embeddings of the module; None if it has none."""
-    kinds = (torch.nn.Embedding, torch.nn.EmbeddingBag)
-    return min((m.num_embeddings for m in module.modules() if isinstance(m, kinds)), default=None)
+    classes = (torch.nn.Embedding, torch.nn.EmbeddingBag)
+    return min((layer.num_embeddings for layer in module.modules() if isinstance(layer, classes)), default=None)
 
 
 def _inner(root: Module) -> tuple[Framework, Module]:
     """Return the framework of a root, and the program's model in it."""
-    outer = framework_of(root := unwrapped(root))
-    return outer, unwrapped(outer.inner(root))
+    root = unwrapped(root)
+    framework = framework_of(root)
+    return framework, unwrapped(framework.inner(root))
 
 
 def _parts(index: int, root: Module) -> Iterator[ReplayPart]:
-    (outer, inner), stand_ins = _inner(root), StandIns(root)
-    layers = set(map(id, outer.replay_layers(unwrapped(root))))
-    compiled = {id(each) for module in root.modules() if _is_compiled(module) for each in module.modules()}
-    most = LARGEST_SHARE * sum(p.numel() for p in inner.parameters())
-    skipped: set[int] = set()
-    made: dict[int, Module] = {}
+    root_framework, model = _inner(root)
+    stand_ins = StandIns(root)
+    layer_ids = set(map(id, root_framework.replay_layers(unwrapped(root))))
+    compiled_ids = {id(child) for module in root.modules() if _is_compiled(module) for child in module.modules()}
+    max_parameters = LARGEST_SHARE * _count_parameters(model)
+    skipped_ids: set[int] = set()
+    memo: dict[int, Module] = {}
     obstacle = functools.cache(_obstacle)
-    for name, module in inner.named_modules():
-        shown = f"{index}.{name}" if index else name or type(module).__name__
-        is_layer = id(module) in layers
-        is_hidden = id(module) in compiled
-        framework = outer if is_layer else framework_of(module)
+
+    for name, module in model.named_modules():
+        if index > 0:
+            label = f"{index}.{name}"
+        else:
+            label = name or type(module).__name__
+        is_layer = id(module) in layer_ids
+        in_compiled_code = id(module) in compiled_ids
+        framework = root_framework if is_layer else framework_of(module)
+
         if not is_layer:
-            if id(module) in skipped or unwrapped(module) is not module:
+            if id(module) in skipped_ids or unwrapped(module) is not module:
                 continue
-            if why := _wrapped(module):
-                skipped |= {id(m) for m in module.modules()}
-                yield ReplayPart(shown, module, why)
+            if reason := _wrapped(module):
+                skipped_ids.update(map(id, module.modules()))
+                yield ReplayPart(label, module, reason)
                 continue
-            children = any(True for _ in module.children())
-            is_large = children and (module is inner or sum(p.numel() for p in module.parameters()) > most)
+            has_children = any(True for _ in module.children())
+            is_large = has_children and (module is model or _count_parameters(module) > max_parameters)
             if is_large or framework.class_of(module).__name__ in _CONTAINERS:
                 continue
-        part = ReplayPart(shown, module, framework=framework, is_compiled=is_hidden)
+
+        part = ReplayPart(label, module, framework=framework, is_compiled=in_compiled_code)
         source = _source(framework, module)
-        if source is None or (framework is PLAIN and not (is_hidden or stand_ins.is_divided)):
+        needs_stand_in = framework is not PLAIN or in_compiled_code or stand_ins.is_divided
+        if source is None or not needs_stand_in:
             if is_layer:
-                problem = outer.replay_problem(module)
+                problem = root_framework.replay_problem(module)
             else:
                 problem = _problem_of(framework, module)
-            part.problem = COMPILED if is_hidden else problem
-        elif not is_layer and (why := _problem_inside(module, obstacle)):
-            part.problem = why
+            part.problem = COMPILED if in_compiled_code else problem
+        elif not is_layer and (reason := _problem_inside(module, obstacle)):
+            part.problem = reason
         else:
-            part.stand_ins, part.stand_in = stand_ins, stand_ins.of(source, made if source is module else None)
-            if (like := stand_ins.input_of(source)) is not None:
-                part.has_form = True
-                _see(part, [like], pytree.tree_structure(((0,), {})), 0)
+            _attach_stand_in(part, stand_ins, source, memo)
         yield part
+
+
+def _attach_stand_in(part: ReplayPart, stand_ins: StandIns, source: Module, memo: dict[int, Module]) -> None:
+    """Build the part's stand-in from ``source``, and derive its input from its weight if possible."""
+    part.stand_ins = stand_ins
+    part.stand_in = stand_ins.of(source, memo if source is part.module else None)
+
+    input_spec = stand_ins.input_of(source)
+    if input_spec is not None:
+        part.has_form = True
+        single_argument = pytree.tree_structure(((0,), {}))
+        _see(part, [input_spec], single_argument, size=0)
+
+
+def _count_parameters(module: Module) -> int:
+    return sum(parameter.numel() for parameter in module.parameters())
 
 
 def _source(framework: Framework, module: Module) -> Module | None:
@@ -288,21 +341,28 @@ def _source(framework: Framework, module: Module) -> Module | None:
 
 
 def _problem_inside(module: Module, obstacle: Callable[[Module], str]) -> str:
-    return next(filter(None, map(obstacle, module.modules())), "")
+    for submodule in module.modules():
+        if reason := obstacle(submodule):
+            return reason
+    return ""
 
 
 def _obstacle(module: Module) -> str:
     """Return why this module cannot be inside of a stand-in; empty if it can."""
     if unwrapped(module) is not module:
         return ""
-    return _wrapped(module) or ("" if _source(framework_of(module), module) is module else SHARDED)
+    if reason := _wrapped(module):
+        return reason
+    if _source(framework_of(module), module) is not module:
+        return SHARDED
+    return ""
 
 
 def _problem_of_stand_in(stand_in: Module) -> str:
-    other = next((each.dtype for each in stand_in.parameters() if not each.is_floating_point()), None)
-    if other is None:
-        return copies.problem_of(stand_in)
-    return f"a parameter is a tensor of {other}"
+    for parameter in stand_in.parameters():
+        if not parameter.is_floating_point():
+            return f"a parameter is a tensor of {parameter.dtype}, which replay cannot generate"
+    return copies.problem_of(stand_in)
 
 
 def _is_compiled(module: Module) -> bool:
@@ -312,39 +372,46 @@ def _is_compiled(module: Module) -> bool:
 
 def _problem_of(framework: Framework, module: Module) -> str:
     """Return why this module cannot be computed separately; empty if it can."""
-    parts = [part for part in module.modules() if part is not module]
-    if any(map(_is_compiled, parts)):
-        inside = COMPILED
-    else:
-        inside = next((why for part in parts if (why := _wrapped(part))), "")
-    if inside or any(framework_of(part) is not PLAIN for part in parts):
-        return inside or SHARDED
+    submodules = [submodule for submodule in module.modules() if submodule is not module]
+    if any(map(_is_compiled, submodules)):
+        return COMPILED
+    for submodule in submodules:
+        if reason := _wrapped(submodule):
+            return reason
+    if any(framework_of(submodule) is not PLAIN for submodule in submodules):
+        return SHARDED
+
     if framework is PLAIN:
         for parameter in module.parameters():
             if type(parameter) not in (torch.nn.Parameter, torch.Tensor):
                 if is_sharded(parameter):
                     return SHARDED
-                return "a parameter is of a special class"
+                return "a parameter is a tensor subclass"
     return framework.replay_problem(module)
 
 
 def _wrapped(module: Module) -> str:
     """Return why neither this module nor its children can be computed separately; empty if they may be."""
-    own = vars(module)
-    kind = framework_of(module).class_of(module)
-    if any(name in own or name in module._parameters or name in module._modules for name in _SHARDED):
+    attributes = vars(module)
+    cls = framework_of(module).class_of(module)
+    if any(name in attributes or name in module._parameters or name in module._modules for name in _SHARDED):
         return SHARDED
-    for base in kind.__mro__:
-        where = f"{base.__module__}."
+
+    for base in cls.__mro__:
+        import_path = f"{base.__module__}."
         if base.__name__ in _WRAPPERS:
             if "Sharded" in base.__name__:
                 return SHARDED
             return f"{base.__name__} communicates with other ranks"
-        if where.partition(".")[0] in _LIBRARIES or (where.startswith("torch.") and not where.startswith(_TORCHS)):
+        is_torch_wrapper = import_path.startswith("torch.") and not import_path.startswith(_TORCHS)
+        if import_path.partition(".")[0] in _LIBRARIES or is_torch_wrapper:
             return f"{base.__name__} is not a plain module"
-    if any(isinstance(value, _GROUPS) for value in own.values()):
+
+    if any(isinstance(value, _GROUPS) for value in attributes.values()):
         return "it holds a process group"
-    return SHARDED if is_flattened(module) else ""
+    if is_flattened(module):
+        return SHARDED
+    return ""
 
 
 untraced(Parts.record.__code__, all_below=True)

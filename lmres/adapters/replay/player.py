@@ -39,7 +39,8 @@ from lmres.system.torch_names import describe
 
 LARGEST_BATCH = 8
 MAX_REASONS = 3
-RUNS, RUNS_IN_DOUBT = 2, 4
+RUNS = 2
+RUNS_IN_DOUBT = 4
 """On a device. A part is in doubt in its first turn, and after two of its results have differed."""
 CHANGING = "repeated computations give different results"
 
@@ -61,7 +62,8 @@ class _Queued:
 
     @property
     def is_there(self) -> bool:
-        return all(each.is_there for each in (self.held, *self.results)) and bool(self.times[-1].query())
+        _, end_event = self.times
+        return all(digest.is_there for digest in (self.held, *self.results)) and bool(end_event.query())
 
 
 @dataclass(eq=False)
@@ -99,7 +101,9 @@ class Player:
     def forget(self) -> None:
         """Find the parts again, because the program has other models now."""
         self.end_looking()
-        self._stage, self._parts, self._turn = "new", Parts(), []
+        self._stage = "new"
+        self._parts = Parts()
+        self._turn = []
         self._queued.clear()
 
     def note_peak(self) -> None:
@@ -109,7 +113,8 @@ class Player:
 
     def take_device_s(self) -> float:
         """Return the seconds that devices have spent on replays since the last call."""
-        seconds, self._device_s = self._device_s, 0.0
+        seconds = self._device_s
+        self._device_s = 0.0
         return seconds
 
     @property
@@ -123,8 +128,8 @@ class Player:
 
     def is_due(self, step: int) -> bool:
         """Return whether there is anything to do at this boundary."""
-        has_turn = self._index(step) is not None or self._index(step + 1) is not None
-        return self._stage != "playing" or has_turn or bool(self._queued)
+        is_scheduled = self._index(step) is not None or self._index(step + 1) is not None
+        return self._stage != "playing" or is_scheduled or bool(self._queued)
 
     def end_looking(self) -> None:
         """Remove the hooks after the step whose inputs they recorded."""
@@ -133,31 +138,43 @@ class Player:
     def at_boundary(self, step: int, roots: list[Module], arguments: Arguments) -> None:
         """Run the work of this boundary. ``arguments``: those of the forward that begins now."""
         if self._stage == "new":
-            self._stage, self._parts, self.models = "recording", Parts.of(roots), len(roots)
+            self._parts = Parts.of(roots)
+            self._stage = "recording"
+            self.models = len(roots)
             self._record_inputs(self._parts.all, arguments)
             self._parts.trace(roots, arguments)
             return
         if self._stage == "recording":
-            self._stage, self._turn = "playing", self._parts.covered
-            self._parts.weigh(roots)
-            left_out = [part for part in self._parts.all if part not in self._turn]
-            problems = [f"{part.name}: {self._parts.problem_of(part)}" for part in left_out]
-            if len(problems) > MAX_REASONS:
-                more = f"; and {len(problems) - MAX_REASONS} more"
-            else:
-                more = ""
-            self.covered(_count(self._turn), _count(self._parts.all), "; ".join(problems[:MAX_REASONS]) + more)
-            learns = self.learns or (self.learns_stand_ins and all(part.stand_ins for part in self._turn))
-            self._learning = range(step, step + len(self._turn) * learns)
-            self.devices = {part.device for part in self._turn} - {None}
+            self._finish_recording(step, roots)
+
         while self._queued and self._queued[0].is_there:
             self._arrived(self._queued.popleft(), roots)
+
         index = self._index(step)
         if index is not None:
             self._play(step, index, roots)
-        following = self._index(step + 1)
-        if following is not None:
-            self._record_inputs([self._turn[following]], arguments)
+        next_index = self._index(step + 1)
+        if next_index is not None:
+            self._record_inputs([self._turn[next_index]], arguments)
+
+    def _finish_recording(self, step: int, roots: list[Module]) -> None:
+        """Schedule the parts whose inputs were recorded, and report the coverage."""
+        self._stage = "playing"
+        self._turn = self._parts.covered
+        self._parts.weigh(roots)
+
+        uncovered = [part for part in self._parts.all if part not in self._turn]
+        reasons = [f"{part.name}: {self._parts.problem_of(part)}" for part in uncovered]
+        summary = "; ".join(reasons[:MAX_REASONS])
+        if len(reasons) > MAX_REASONS:
+            summary += f"; and {len(reasons) - MAX_REASONS} more"
+        self.covered(_count(self._turn), _count(self._parts.all), summary)
+
+        if self.learns or (self.learns_stand_ins and all(part.stand_ins for part in self._turn)):
+            self._learning = range(step, step + len(self._turn))
+        else:
+            self._learning = range(0)
+        self.devices = {part.device for part in self._turn} - {None}
 
     def _index(self, step: int) -> int | None:
         """Return the index of the part that is computed at this boundary, or None."""
@@ -171,9 +188,10 @@ class Player:
 
     def _record_inputs(self, parts: list[ReplayPart], arguments: Arguments) -> None:
         """Record the inputs of these parts in the step that begins now."""
-        batches = (len(leaf) for leaf in pytree.tree_leaves(arguments) if torch.is_tensor(leaf) and leaf.dim())
-        self._parts.present_batch = next(batches, 0)
+        batch_sizes = (len(leaf) for leaf in pytree.tree_leaves(arguments) if torch.is_tensor(leaf) and leaf.dim())
+        self._parts.present_batch = next(batch_sizes, 0)
         self._parts.batch = max(self._parts.batch, self._parts.present_batch)
+
         for part in parts:
             if not part.problem and not part.is_compiled:
                 modules = [part.module] if part.has_form else part.modules  # any twin may get the largest inputs
@@ -183,65 +201,94 @@ class Player:
     def _play(self, step: int, index: int, roots: list[Module], doubted: _Queued | None = None) -> None:
         """Compute a part, and report or queue the result. If it fails, it is no longer covered."""
         part = self._turn[index]
-        result = ("", "", True)
-        before = (part.problem, part.lack)
+        description = ""
+        digest = ""
+        steady = True
+        previous_status = (part.problem, part.lack)
         try:
             part.problem = part.problem or part.problem_now()
             part.lack = ""
             if not part.problem and part.device is not None:
-                if (queued := self._queue(part, step, index, roots)) is not None:
+                queued = self._queue(part, step, index, roots)
+                if queued is not None:
                     queued.doubted = doubted
                     self._queued.append(queued)
-                    self._report_change(part, before)
+                    self._report_change(part, previous_status)
                     return
-            elif not part.problem and (module := part.to_compute()) is not None:
-                with kept_rng(), ReplayGuard(module), warnings.catch_warnings(), kernels.deterministic():
-                    warnings.simplefilter("ignore")
-                    result = self._compute(part, module, step)
-        except (NoRoom, torch.OutOfMemoryError) as error:  # there may be more at its next turn
-            part.lack = str(error) if isinstance(error, NoRoom) else "the device has no memory left for it"
+            elif not part.problem:
+                module = part.to_compute()
+                if module is not None:
+                    with kept_rng(), ReplayGuard(module), warnings.catch_warnings(), kernels.deterministic():
+                        warnings.simplefilter("ignore")
+                        description, digest, steady = self._compute(part, module, step)
+        except NoRoom as error:  # there may be more at its next turn
+            part.lack = str(error)
+        except torch.OutOfMemoryError:
+            part.lack = "the device has no memory left for the replay"
         except kernels.NotComparable as error:
             part.problem = str(error)
         except Exception as error:  # the program's module failed on our inputs; the program must not see this
             pass_on(error)
             part.problem = f"the replay failed: {describe(error):.300}"
-        self._report_change(part, before)
-        self._report(step, index, *result)
+
+        self._report_change(part, previous_status)
+        self._report(step, index, description, digest, steady)
 
     def _report(self, step: int, index: int, what: str = "", digest: str = "", steady: bool = True) -> None:
         part = self._turn[index]
-        about = {"parts": len(self._turn), "share": part.share, "is_generated": part.stand_ins is not None}
-        self.tell(step=step, part=index, what=what, digest=digest, steady=steady, **about)
+        self.tell(
+            step=step,
+            part=index,
+            what=what,
+            digest=digest,
+            steady=steady,
+            parts=len(self._turn),
+            share=part.share,
+            is_generated=part.stand_ins is not None,
+        )
 
     def _report_change(self, part: ReplayPart, before: tuple[str, str]) -> None:
         """Report the coverage if this part has left it or is back. ``before``: its ``problem`` and ``lack``."""
-        if (part.problem, bool(part.lack)) == (before[0], bool(before[1])):
+        previous_problem, previous_shortage = before
+        if part.problem == previous_problem and bool(part.lack) == bool(previous_shortage):
             return
-        out = [each for each in self._turn if each.problem or each.lack]
-        shown = [part] if part in out else out[:MAX_REASONS]
-        reason = "; ".join(f"{each.name}: {each.problem or each.lack}" for each in shown)
-        self.covered(_count(self._turn) - _count(out), _count(self._parts.all), reason)
+
+        uncovered = [entry for entry in self._turn if entry.problem or entry.lack]
+        reported = [part] if part in uncovered else uncovered[:MAX_REASONS]
+        reason = "; ".join(f"{entry.name}: {entry.problem or entry.lack}" for entry in reported)
+        self.covered(_count(self._turn) - _count(uncovered), _count(self._parts.all), reason)
 
     # -- on a device ---------------------------------------------------------------------------------------------------
 
     def _queue(self, part: ReplayPart, step: int, index: int, roots: list[Module]) -> _Queued | None:
         """Let the device compute the part. Return None if this rank has nothing to compute."""
-        within = MemoryLimit(self._room.on(part.device, roots))
+        memory_limit = MemoryLimit(self._room.on(part.device, roots))
         runs = RUNS if part.has_repeated else RUNS_IN_DOUBT
-        times = [torch.cuda.Event(enable_timing=True) for _ in range(2)]
+        start_event = torch.cuda.Event(enable_timing=True)
+        end_event = torch.cuda.Event(enable_timing=True)
         with torch.cuda.device(part.device), kept_rng():
-            times[0].record(torch.cuda.current_stream(part.device))
-            with within, kernels.only_comparable():
+            start_event.record(torch.cuda.current_stream(part.device))
+            with memory_limit, kernels.only_comparable():
                 module = part.to_compute()
             if module is None:
                 return None
-            held = _held(module)
-            used, first = _first_run(part, part.batch, lambda leaves: self._run(part, module, leaves, step, within))
+
+            buffers_digest = _held(module)
+            inputs, first = _first_run(
+                part, part.batch, lambda leaves: self._run(part, module, leaves, step, memory_limit)
+            )
             # The others need the same memory as the first.
-            results = [first, *(self._run(part, module, used, step) for _ in range(runs - 1))]
-            times[1].record(torch.cuda.current_stream(part.device))
-        description = _description(part, module, used)
-        return _Queued(step=step, index=index, description=description, held=held, results=results, times=times)
+            results = [first, *(self._run(part, module, inputs, step) for _ in range(runs - 1))]
+            end_event.record(torch.cuda.current_stream(part.device))
+
+        return _Queued(
+            step=step,
+            index=index,
+            description=_description(part, module, inputs),
+            held=buffers_digest,
+            results=results,
+            times=[start_event, end_event],
+        )
 
     def _run(
         self, part: ReplayPart, module: Module, leaves: list[Leaf], step: int, within: MemoryLimit | None = None
@@ -249,41 +296,51 @@ class Player:
         with within or contextlib.nullcontext(), kernels.only_comparable(), ReplayGuard(module):
             # A checksum needs a copy of a tensor with gaps. That is made here, while memory is counted.
             is_dense = torch.ops.aten.is_non_overlapping_and_dense
-            results = [t if t is None or is_dense(t) else t.contiguous() for t in _results(part, module, leaves, step)]
+            results = [
+                tensor if tensor is None or is_dense(tensor) else tensor.contiguous()
+                for tensor in _results(part, module, leaves, step)
+            ]
         return LateDigest(results)
 
     def _arrived(self, queued: _Queued, roots: list[Module]) -> None:
         """Report a replay. If its results differ, more runs first show whether the part repeats at all."""
         part = self._turn[queued.index]
-        first = queued.doubted or queued
-        self._device_s += queued.times[0].elapsed_time(queued.times[1]) / 1000
-        if len(set(map(str, queued.results))) == 1:
+        original = queued.doubted or queued
+        start_event, end_event = queued.times
+        self._device_s += start_event.elapsed_time(end_event) / 1000
+
+        distinct_digests = set(map(str, queued.results))
+        if len(distinct_digests) == 1:
             part.has_repeated = True
-            what = f"{first.description}{first.held}"
-            self._report(first.step, first.index, what, str(first.results[-1]), steady=queued is first)
+            description = f"{original.description}{original.held}"
+            self._report(
+                original.step, original.index, description, str(original.results[-1]), steady=queued is original
+            )
         elif len(queued.results) == RUNS:
             part.has_repeated = False
             self._play(queued.step, queued.index, roots, doubted=queued)
         else:
-            before = (part.problem, part.lack)
+            previous_status = (part.problem, part.lack)
             part.problem = CHANGING
-            self._report_change(part, before)
-            self._report(first.step, first.index)
+            self._report_change(part, previous_status)
+            self._report(original.step, original.index)
 
     # -- on the CPU ----------------------------------------------------------------------------------------------------
 
     def _compute(self, part: ReplayPart, module: Module, step: int) -> tuple[str, str, bool]:
         """Return what was computed, the digest of the result, and whether the first two results agreed."""
-        batch = self._parts.batch if part.stand_ins is None else part.batch
-        used, first = _first_run(part, batch, lambda leaves: self._once(part, module, leaves, step))
-        results = [first, self._once(part, module, used, step)]
-        steady = results[0] == results[1]
+        batch_size = self._parts.batch if part.stand_ins is None else part.batch
+        inputs, first = _first_run(part, batch_size, lambda leaves: self._once(part, module, leaves, step))
+        digest = self._once(part, module, inputs, step)
+        steady = first == digest
         if not steady:
-            results += [self._once(part, module, used, step) for _ in range(2)]
-            if results[2] != results[3] or results[2] not in results[:2]:
+            third = self._once(part, module, inputs, step)
+            fourth = self._once(part, module, inputs, step)
+            if third != fourth or third not in (first, digest):
                 part.problem = CHANGING
                 return "", "", True
-        return f"{_description(part, module, used)}{_held(module)}", results[-1], steady
+            digest = fourth
+        return f"{_description(part, module, inputs)}{_held(module)}", digest, steady
 
     def _once(self, part: ReplayPart, module: Module, leaves: list[Leaf], step: int) -> str:
         return str(LateDigest(_results(part, module, leaves, step)))
@@ -295,25 +352,28 @@ def _first_run(part: ReplayPart, batch: int, run: Callable[[list[Leaf]], _R]) ->
     assert part.seen is not None
     leaves = part.seen.leaves
     power_of_two = min(LARGEST_BATCH, 1 << max(0, batch.bit_length() - 1))
-    small, single = ([_with_batch(leaf, batch, size) for leaf in leaves] for size in (power_of_two, 1))
+    small_batch = [_with_batch(leaf, batch, power_of_two) for leaf in leaves]
+    single_sample = [_with_batch(leaf, batch, 1) for leaf in leaves]
+
     try:
-        return small, run(small)
+        return small_batch, run(small_batch)
     except kernels.NotComparable:
         raise
     except Exception as error:
         pass_on(error)
         lacks_memory = isinstance(error, (NoRoom, torch.OutOfMemoryError))
-        other = single if lacks_memory else leaves
-        if other == small:
+        fallback = single_sample if lacks_memory else leaves
+        if fallback == small_batch:
             raise
+
     try:
-        return other, run(other)  # the error held the tensors of the first try
+        return fallback, run(fallback)  # the error held the tensors of the first try
     except (kernels.NotComparable, NoRoom, torch.OutOfMemoryError):
         raise
     except Exception as error:
         pass_on(error)
         if lacks_memory:  # batch normalization, for example, needs at least two samples
-            raise NoRoom("the device has no memory for its batch, and it does not accept a single sample") from error
+            raise NoRoom("the device has no memory for a batch, and the module rejects a single sample") from error
         raise
 
 
@@ -327,37 +387,44 @@ def _count(parts: list[ReplayPart]) -> int:
     return sum(len(part.modules) for part in parts)
 
 
-def _results(part: ReplayPart, module: Module, leaves: list[Leaf], step: int) -> list[torch.Tensor | None]:
-    """Compute the part once and return its outputs and all gradients."""
-    seed = int.from_bytes(xxhash.xxh3_64_digest(f"{step} {part.name}".encode())[:6], "little")
+def _seed_global_generators(seed: int) -> None:
     torch.default_generator.manual_seed(seed)  # ``torch.manual_seed`` would queue a call for each device not in use
     if torch.cuda.is_initialized():
         torch.cuda.manual_seed_all(seed)
     random.seed(seed)
     if (numpy := sys.modules.get("numpy")) is not None:
         numpy.random.seed(seed % (1 << 32))
+
+
+def _results(part: ReplayPart, module: Module, leaves: list[Leaf], step: int) -> list[torch.Tensor | None]:
+    """Compute the part once and return its outputs and all gradients."""
+    seed = int.from_bytes(xxhash.xxh3_64_digest(f"{step} {part.name}".encode())[:6], "little")
+    _seed_global_generators(seed)
+
     # Each run generates its own values, so that a wrong one among them is not taken for a fault that repeats.
-    generated = _Generated(seed, embedding_size(module))
+    factory = _Generated(seed, embedding_size(module))
     device = next((leaf.device for leaf in leaves if isinstance(leaf, Like)), part.device or "cpu")
-    with generated.parameters(module, device):
-        inputs = [generated.like(leaf) if isinstance(leaf, Like) else leaf for leaf in leaves]
+    with factory.parameters(module, device):
+        inputs = [factory.like(leaf) if isinstance(leaf, Like) else leaf for leaf in leaves]
         assert part.seen is not None
         args, kwargs = pytree.tree_unflatten(inputs, part.seen.tree)
+
         enabled, dtype = part.cast
-        cast = torch.autocast(device_of(leaves), enabled=enabled, dtype=dtype, cache_enabled=False)
+        autocast = torch.autocast(device_of(leaves), enabled=enabled, dtype=dtype, cache_enabled=False)
         # The program may be in a forward of ``torch.utils.checkpoint``, which counts the tensors that are saved.
-        with torch.enable_grad(), cast, torch.autograd.graph.saved_tensors_hooks(lambda t: t, lambda t: t):
+        with torch.enable_grad(), autocast, torch.autograd.graph.saved_tensors_hooks(lambda t: t, lambda t: t):
             result = module(*args, **kwargs)
         outputs = [leaf for leaf in pytree.tree_leaves(result) if torch.is_tensor(leaf)]
         if part.device is not None:
             kernels.check_graph(outputs)
+
         differentiable = [leaf for leaf in outputs if leaf.requires_grad and leaf.is_floating_point()]
-        wanted = [leaf for leaf in inputs if isinstance(leaf, torch.Tensor) and leaf.requires_grad]
-        wanted += [parameter for parameter in module.parameters() if parameter.requires_grad]
-        if not differentiable or not wanted:
+        grad_targets = [leaf for leaf in inputs if isinstance(leaf, torch.Tensor) and leaf.requires_grad]
+        grad_targets += [parameter for parameter in module.parameters() if parameter.requires_grad]
+        if not differentiable or not grad_targets:
             return outputs
-        weights = [generated.floats(each, each.device) for each in differentiable]
-        return [*outputs, *torch.autograd.grad(differentiable, wanted, weights, allow_unused=True)]
+        grad_outputs = [factory.floats(output, output.device) for output in differentiable]
+        return [*outputs, *torch.autograd.grad(differentiable, grad_targets, grad_outputs, allow_unused=True)]
 
 
 class _Generated:
@@ -374,62 +441,81 @@ class _Generated:
         return torch.randint(self._below, like.shape, generator=generator, device=like.device, dtype=like.dtype)
 
     def floats(self, form: Like | torch.Tensor, device: torch.device) -> torch.Tensor:
-        wide = torch.float32 if form.dtype.itemsize == 1 else form.dtype
-        return torch.randn(form.shape, generator=self._generator(device), device=device, dtype=wide).to(form.dtype)
+        dtype = torch.float32 if form.dtype.itemsize == 1 else form.dtype
+        return torch.randn(form.shape, generator=self._generator(device), device=device, dtype=dtype).to(form.dtype)
 
     @contextlib.contextmanager
     def parameters(self, module: Module, device: torch.device) -> Iterator[None]:
         """Give values to the parameters of a stand-in. They are so small that no sum overflows in half precision."""
-        held = [(each._parameters, *item) for each in module.modules() for item in each._parameters.items()]
-        empty = [(table, name, form) for table, name, form in held if form is not None and form.is_meta]
+        placeholders = [
+            (submodule._parameters, name, placeholder)
+            for submodule in module.modules()
+            for name, placeholder in submodule._parameters.items()
+            if placeholder is not None and placeholder.is_meta
+        ]
         try:
-            for table, name, form in empty:
-                values = self.floats(form, device).mul_(max(1, math.prod(form.shape[1:])) ** -0.5)
-                table[name] = torch.nn.Parameter(values, form.requires_grad)
+            for table, name, placeholder in placeholders:
+                fan_in = max(1, math.prod(placeholder.shape[1:]))
+                values = self.floats(placeholder, device).mul_(fan_in**-0.5)
+                table[name] = torch.nn.Parameter(values, placeholder.requires_grad)
             yield
         finally:
-            for table, name, form in empty:
-                table[name] = form
+            for table, name, placeholder in placeholders:
+                table[name] = placeholder
 
 
 def _labels(module: Module) -> dict[str, str]:
     """Return the integers and texts that the modules hold. They may be ranks or sizes, which never change. So only
     those that have changed since the first turn, such as the length of a batch, keep ranks from being compared."""
-    held = ((f"{path}.{name}", value) for path, each in module.named_modules() for name, value in vars(each).items())
-    leaves = ((name, [leaf for leaf in pytree.tree_leaves(value) if type(leaf) in (int, str)]) for name, value in held)
-    return {name: repr(found) for name, found in leaves if found}
+    labels = {}
+    for path, submodule in module.named_modules():
+        for name, value in vars(submodule).items():
+            leaves = [leaf for leaf in pytree.tree_leaves(value) if type(leaf) in (int, str)]
+            if leaves:
+                labels[f"{path}.{name}"] = repr(leaves)
+    return labels
 
 
 def _description(part: ReplayPart, module: Module, leaves: list[Leaf]) -> str:
     """Describe the computation. Only ranks with the same description, and the same ``_held``, are compared."""
-    likes = [leaf for leaf in leaves if isinstance(leaf, Like)]
-    shapes = ", ".join(f"{'x'.join(map(str, t.shape))} {str(t.dtype).removeprefix('torch.')}" for t in likes)
+    specs = [leaf for leaf in leaves if isinstance(leaf, Like)]
+    shapes = ", ".join(f"{'x'.join(map(str, spec.shape))} {str(spec.dtype).removeprefix('torch.')}" for spec in specs)
     enabled, dtype = part.cast
-    plain = [leaf for leaf in leaves if not isinstance(leaf, Like)]
-    own = [(name, "" if torch.is_tensor(leaf) else repr(leaf)) for name, leaf in _own(module)]
-    forms = [(tuple(each.shape), each.dtype, each.requires_grad) for each in module.parameters() if each.is_meta]
+    plain_arguments = [leaf for leaf in leaves if not isinstance(leaf, Like)]
+    attributes = [(name, "" if torch.is_tensor(leaf) else repr(leaf)) for name, leaf in _own(module)]
+    parameter_specs = [
+        (tuple(param.shape), param.dtype, param.requires_grad) for param in module.parameters() if param.is_meta
+    ]
+
     labels = _labels(module)
-    part.first_labels = labels if part.first_labels is None else part.first_labels
-    own += [(name, text) for name, text in labels.items() if part.first_labels.get(name) != text]
-    rest = repr((plain, module.training, str(enabled and dtype), own, forms))
-    kind = xxhash.xxh3_64_hexdigest(f"{rest} {machine.kind()}".encode())
-    return f"{part.name} ({type(module).__name__}) of {shapes or 'nothing'}|{kind}"
+    if part.first_labels is None:
+        part.first_labels = labels
+    attributes += [(name, text) for name, text in labels.items() if part.first_labels.get(name) != text]
+
+    autocast = str(dtype) if enabled else "False"
+    config = repr((plain_arguments, module.training, autocast, attributes, parameter_specs))
+    config_digest = xxhash.xxh3_64_hexdigest(f"{config} {machine.kind()}".encode())
+    return f"{part.name} ({type(module).__name__}) of {shapes or 'nothing'}|{config_digest}"
 
 
 def _held(module: Module) -> LateDigest:
     """Return the digest of the buffers and other tensors that affect the result. The running statistics of a
     normalization differ between ranks, but do not affect it in training."""
-    used = [m for m in module.modules() if not (m.training and isinstance(m, torch.nn.modules.batchnorm._NormBase))]
-    buffers = [buffer for each in used for buffer in each._buffers.values()]
-    return LateDigest([*buffers, *(leaf for _, leaf in _own(module) if torch.is_tensor(leaf))])
+    tensors: list[torch.Tensor | None] = []
+    for submodule in module.modules():
+        is_training_norm = submodule.training and isinstance(submodule, torch.nn.modules.batchnorm._NormBase)
+        if not is_training_norm:
+            tensors += submodule._buffers.values()
+    tensors += [leaf for _, leaf in _own(module) if torch.is_tensor(leaf)]
+    return LateDigest(tensors)
 
 
 def _own(module: Module) -> list[tuple[str, bool | float | torch.Tensor]]:
     """Return floating-point numbers, flags and tensors that the modules hold, also in lists and dictionaries. Ranks
     where these differ are not compared."""
     values = []
-    for each in module.modules():
-        for name, value in sorted(vars(each).items()):
+    for submodule in module.modules():
+        for name, value in sorted(vars(submodule).items()):
             if name != "training" and (not name.startswith("_") or isinstance(value, float)):
                 leaves = pytree.tree_leaves(value)
                 values += [(name, leaf) for leaf in leaves if isinstance(leaf, (bool, float, torch.Tensor))]

@@ -37,37 +37,45 @@ class StandIns:
 
     def __init__(self, root: nn.Module) -> None:
         self._gathered = {
-            (id(owner), name): like
+            (id(owner), name): spec
             for framework, module in managed(root)
-            for owner, name, like in framework.gathered_forms(module)
+            for owner, name, spec in framework.gathered_forms(module)
         }
         self.is_divided = bool(self._gathered) or any(map(is_sharded, root.parameters()))
-        forms = [*self._gathered.values(), *root.parameters()]
-        self.device = next((each.device for each in forms if each.device.type != "cpu"), torch.device("cpu"))
+        tensors = [*self._gathered.values(), *root.parameters()]
+        self.device = next((tensor.device for tensor in tensors if tensor.device.type != "cpu"), torch.device("cpu"))
 
     def of(self, module: nn.Module, made: dict[int, nn.Module] | None = None) -> nn.Module:
         """Return the stand-in. It shares buffers and other values with the module, so only a copy may be computed.
         ``made`` gets the stand-in of each module inside, by the id of that module."""
         module = unwrapped(module)
-        made = {} if made is None else made
+        if made is None:
+            made = {}
         if id(module) in made:
             return made[id(module)]
-        new: nn.Module = object.__new__(framework_of(module).class_of(module))
-        made[id(module)] = new
-        nn.Module.__init__(new)
-        own = vars(new)
-        own |= {name: value for name, value in _own(module) if not name.startswith(_OF_WRAPPERS)}
-        if is_compiled(own.get("forward")):
-            del own["forward"]
-        own |= {"training": module.training, "_buffers": dict(module._buffers)}
+
+        stand_in: nn.Module = object.__new__(framework_of(module).class_of(module))
+        made[id(module)] = stand_in
+        nn.Module.__init__(stand_in)
+        attributes = vars(stand_in)
+        attributes |= {name: value for name, value in _own(module) if not name.startswith(_OF_WRAPPERS)}
+        if is_compiled(attributes.get("forward")):
+            del attributes["forward"]
+        attributes |= {"training": module.training, "_buffers": dict(module._buffers)}
+
         for name, child in module._modules.items():
-            new._modules[name] = None if child is None else self.of(child, made)
-        for name, held in module._parameters.items():
-            form = None if held is None else self._form(module, name).without_values()
-            new._parameters[name] = None if held is None else nn.Parameter(form, held.requires_grad)
-        if isinstance(new, nn.Embedding) and "weight" in new._parameters and len(new.weight) != new.num_embeddings:
-            own |= {"num_embeddings": len(new.weight), "padding_idx": None}  # tensor parallelism has split the rows
-        return new
+            stand_in._modules[name] = None if child is None else self.of(child, made)
+        for name, parameter in module._parameters.items():
+            if parameter is None:
+                stand_in._parameters[name] = None
+            else:
+                meta_tensor = self._form(module, name).without_values()
+                stand_in._parameters[name] = nn.Parameter(meta_tensor, parameter.requires_grad)
+
+        is_embedding = isinstance(stand_in, nn.Embedding) and "weight" in stand_in._parameters
+        if is_embedding and len(stand_in.weight) != stand_in.num_embeddings:  # tensor parallelism has split the rows
+            attributes |= {"num_embeddings": len(stand_in.weight), "padding_idx": None}
+        return stand_in
 
     def input_of(self, module: nn.Module) -> Like | None:
         """Return an input for a layer of a kind whose weight tells the form; else None. It is the same on all ranks,
@@ -77,14 +85,17 @@ class StandIns:
         weight = self._form(module, "weight")
         if isinstance(module, nn.Embedding):
             return Like((ROWS,), torch.int64, weight.device, False)
+
         shape: tuple[int, ...]
         if isinstance(module, nn.Linear):
             shape = ROWS, weight.shape[1]
         elif isinstance(module, (nn.LayerNorm, nn.RMSNorm)):
             shape = ROWS, *weight.shape
         elif isinstance(module, (nn.Conv1d, nn.Conv2d, nn.Conv3d)):
-            sides = (gap * size + 8 for gap, size in zip(module.dilation, module.kernel_size, strict=True))
-            shape = 2, weight.shape[1] * module.groups, *sides
+            spatial_sizes = (
+                dilation * size + 8 for dilation, size in zip(module.dilation, module.kernel_size, strict=True)
+            )
+            shape = 2, weight.shape[1] * module.groups, *spatial_sizes
         else:
             return None
         return Like(shape, weight.dtype, weight.device, True)
@@ -95,21 +106,24 @@ class StandIns:
 
 def unwrapped(module: nn.Module) -> nn.Module:
     """Return the module inside of wrappers that do not change what it computes."""
-    name = next((_WRAPPERS[kind.__name__] for kind in type(module).__mro__ if kind.__name__ in _WRAPPERS), None)
-    if name is None:
-        return module
-    return unwrapped(module._modules[name])
+    for cls in type(module).__mro__:
+        if cls.__name__ in _WRAPPERS:
+            child_name = _WRAPPERS[cls.__name__]
+            return unwrapped(module._modules[child_name])
+    return module
 
 
 def signature(module: nn.Module) -> Hashable:
     """Return what one module of a stand-in is and holds, without its children. Twins are equal in all their modules."""
-    found: list[object] = [type(module), module.training]
+    components: list[object] = [type(module), module.training]
     for value in pytree.tree_leaves([*module._parameters.items(), *module._buffers.items(), *_own(module)]):
         if isinstance(value, torch.Tensor):
-            found.append((Like.of(value), value.requires_grad))
+            components.append((Like.of(value), value.requires_grad))
+        elif isinstance(value, PLAIN_VALUES):
+            components.append(repr(value))
         else:
-            found.append(repr(value) if isinstance(value, PLAIN_VALUES) else id(value))
-    return tuple(found)
+            components.append(id(value))
+    return tuple(components)
 
 
 def _own(module: nn.Module) -> Iterator[tuple[str, object]]:
@@ -125,25 +139,28 @@ def trace_inputs(
     id of each module of the model that it calls, and the arguments. Return why the forward was not made or has not come
     to its end; empty if it has.
     """
-    made: dict[int, nn.Module] = {}
-    whole = stand_ins.of(model, made)
+    stand_in_by_id: dict[int, nn.Module] = {}
+    root = stand_ins.of(model, stand_in_by_id)
     for leaf in pytree.tree_leaves(arguments):
         if not isinstance(leaf, (torch.Tensor, *PLAIN_VALUES)):
-            return f"an argument is a {type(leaf).__name__}"
-    if why := copies.problem_of(whole):
-        return why
-    held = [value for each in made.values() for value in (*each._buffers.values(), *vars(each).values())]
-    copied = {id(each): _on_meta(each) for each in pytree.tree_leaves(held) if torch.is_tensor(each)}
+            return f"an argument is a {type(leaf).__name__}, which replay cannot generate"
+    if reason := copies.problem_of(root):
+        return reason
+
+    attributes = [
+        value for module in stand_in_by_id.values() for value in (*module._buffers.values(), *vars(module).values())
+    ]
+    memo = {id(leaf): _on_meta(leaf) for leaf in pytree.tree_leaves(attributes) if torch.is_tensor(leaf)}
     try:
-        twin = copy.deepcopy(whole, copied)
-        for key, each in made.items():
-            copied[id(each)].register_forward_pre_hook(
+        clone = copy.deepcopy(root, memo)
+        for key, module in stand_in_by_id.items():
+            memo[id(module)].register_forward_pre_hook(
                 lambda _, args, kwargs, key=key: called(key, args, kwargs), with_kwargs=True
             )
         args, kwargs = pytree.tree_map_only(torch.Tensor, _on_meta, arguments)
-        with kept_rng(), warnings.catch_warnings(), torch.no_grad(), torch.device("meta"), copies.ReplayGuard(twin):
+        with kept_rng(), warnings.catch_warnings(), torch.no_grad(), torch.device("meta"), copies.ReplayGuard(clone):
             warnings.simplefilter("ignore")
-            twin(*args, **kwargs)
+            clone(*args, **kwargs)
     except Exception as error:  # a forward may need values
         pass_on(error)
         return f"{describe(error):.200}"

@@ -27,7 +27,8 @@ _WITH_PARTNER = (b"send", b"recv")
 """Their argument after the group is the other rank, counted within the group."""
 _KEY = "BackendSelect"
 _MAX_GROUPS = 4096
-_HOST, _ELSEWHERE = -1, -2
+_HOST = -1
+_ELSEWHERE = -2
 """Where a tensor is, if not on a CUDA device: on the CPU; on another kind of device, or there is no tensor."""
 _libraries: list[torch.library.Library] = []
 """Torch removes our functions when these are freed."""
@@ -47,37 +48,40 @@ class Collectives:
         self._partners = Partners(page)
 
     def install(self) -> None:
-        timeline = (DeviceTimeline.open, DeviceTimeline.close, DeviceTimeline.launch)
-        for function in (*timeline, self._await_backward, self._note):
+        timeline_methods = (DeviceTimeline.open, DeviceTimeline.close, DeviceTimeline.launch)
+        for function in (*timeline_methods, self._await_backward, self._note):
             untraced(function.__code__, all_below=True)
         for wrapper in (DeviceTimeline.waiting, self._launch):
             untraced(wrapper.__code__)
+
         library = torch.library.Library("c10d", "IMPL")
         _libraries.append(library)
         for name in _names("c10d"):
             op = getattr(torch.ops.c10d, name).default
             arguments = op._schema.arguments
-            places = [i for i, a in enumerate(arguments) if "ProcessGroup" in str(a.type)]
-            if not places:
+            group_indices = [index for index, arg in enumerate(arguments) if "ProcessGroup" in str(arg.type)]
+            if not group_indices:
                 continue
-            flags = [i for i, a in enumerate(arguments) if a.name == "async_op"]
-            kernel = self._kernel(op, name.strip("_"), places[0], flags[0] if flags else len(arguments))
+            async_index = next((index for index, arg in enumerate(arguments) if arg.name == "async_op"), len(arguments))
+            kernel = self._kernel(op, name.strip("_"), group_indices[0], async_index)
             library.impl(name, kernel, _KEY, with_keyset=True)
+
         functional = torch.library.Library("_c10d_functional", "IMPL")
         _libraries.append(functional)
         for name in sorted({"wait_tensor", "wait_tensors"}.intersection(_names("_c10d_functional"))):
-            functional.impl(name, self._wait(getattr(torch.ops._c10d_functional, name).default), _KEY, with_keyset=True)
+            op = getattr(torch.ops._c10d_functional, name).default
+            functional.impl(name, self._wait(op), _KEY, with_keyset=True)
 
     def _wait(self, op: OpOverload) -> Callable[..., object]:
         """Record an operation with which compiled graphs and distributed tensors wait."""
         watch = self._watch
         key = self._key
-        device = self._watch.device
+        timeline = self._watch.device
 
         def wait(keyset: torch._C.DispatchKeySet, *args: object) -> object:
             thread = get_ident()
-            if thread in device.waiters:
-                call = partial(device.waiting, op.redispatch)
+            if thread in timeline.waiters:
+                call = partial(timeline.waiting, op.redispatch)
             else:
                 call = op.redispatch
             if not watch.on or thread != watch.main:
@@ -89,34 +93,40 @@ class Collectives:
     def _kernel(self, op: OpOverload, name: str, group_at: int, flag_at: int) -> Callable[..., object]:
         watch = self._watch
         key = self._key
-        note = self._note
-        codes = self._watch.codes
-        encoded = name.encode()[: layout.OP_BYTES]
-        counts = name not in ("send", "recv", "recv_any_source")  # their number legitimately differs between ranks
-        tensor_at = 1 if name in ("gather", "gather_into_tensor") else 0  # the first is empty where nothing arrives
-        typed = "alltoall" in name  # only the type is recorded, because shapes legitimately differ between ranks
+        record = self._note
+        phase_stack = self._watch.codes
+        op_name = name.encode()[: layout.OP_BYTES]
+        # their number legitimately differs between ranks
+        is_counted = name not in ("send", "recv", "recv_any_source")
+        # the first is empty where nothing arrives
+        tensor_index = 1 if name in ("gather", "gather_into_tensor") else 0
+        # only the type is recorded, because shapes legitimately differ between ranks
+        dtype_only = "alltoall" in name
         blocking = name == "monitored_barrier"
 
         def kernel(keyset: torch._C.DispatchKeySet, *args: object, **kwargs: object) -> object:
             keyset = keyset.remove(key)
             if not watch.on:
                 return op.redispatch(keyset, *args, **kwargs)
-            group, number, place = note(encoded, args, group_at, tensor_at, counts, typed)
-            waits = blocking or (flag_at < len(args) and args[flag_at] is False)
+            group, seq, device_index = record(op_name, args, group_at, tensor_index, is_counted, dtype_only)
+            is_sync = blocking or (flag_at < len(args) and args[flag_at] is False)
             if group is None:
                 return op.redispatch(keyset, *args, **kwargs)
-            if place < 0:
+
+            if device_index < 0:
                 call = op.redispatch
             else:
-                call = partial(self._launch, op, place, group, number, waits)
-            if (codes[-1] == BACKWARD and not waits) or get_ident() != watch.main:
+                call = partial(self._launch, op, device_index, group, seq, is_sync)
+            if (phase_stack[-1] == BACKWARD and not is_sync) or get_ident() != watch.main:
                 return call(keyset, *args, **kwargs)
+
             result = watch.within(COLLECTIVE, call, (keyset, *args), kwargs)
-            if waits and number and place == _HOST:  # on a device, a wait may return before the operation has completed
+            # on a device, a wait may return before the operation has completed
+            if is_sync and seq and device_index == _HOST:
                 if blocking:
-                    watch.over(group, number)
+                    watch.over(group, seq)
                 else:
-                    watch.sync = (group, number)
+                    watch.sync = (group, seq)
             return result
 
         return kernel
@@ -143,13 +153,13 @@ class Collectives:
         DDP's reducer waits for its collectives there, in C++. It queues its callback after its last collective, so
         ours runs first. A callback that ours queues runs last.
         """
-        backward = torch._C._current_graph_task_id()
-        if backward in (-1, self._backward):
+        graph_task_id = torch._C._current_graph_task_id()
+        if graph_task_id in (-1, self._backward):
             return
-        self._backward = backward
+        self._backward = graph_task_id
         timeline = self._watch.device
-        queue = torch.autograd.Variable._execution_engine.queue_callback
-        queue(lambda: queue(partial(timeline.close, timeline.open(WAIT, sure=False))))
+        queue_callback = torch.autograd.Variable._execution_engine.queue_callback
+        queue_callback(lambda: queue_callback(partial(timeline.close, timeline.open(WAIT, sure=False))))
 
     def _note(
         self, op: bytes, args: Sequence[Any], group_at: int, tensor_at: int, counts: bool, typed: bool
@@ -158,23 +168,32 @@ class Collectives:
         try:
             self._watch.sync = None
             process_group = self._unbox(args[group_at])
-            key = (process_group.group_name, process_group.size())
+            name = process_group.group_name
+            size = process_group.size()
+            key = (name, size)
             if key not in self._groups:
                 if len(self._groups) >= _MAX_GROUPS:
                     self._groups.clear()
                     self._members.clear()
-                self._groups[key] = WatchedGroup(key[0], ranks_text(ranks_of(process_group))) if key[1] > 1 else None
+                if size > 1:
+                    self._groups[key] = WatchedGroup(name, ranks_text(ranks_of(process_group)))
+                else:
+                    self._groups[key] = None
             group = self._groups[key]
             if group is None:
                 return None, 0, _ELSEWHERE
+
             if op in _WITH_PARTNER:
                 if group not in self._members:
                     self._members[group] = ranks_of(process_group)
-                ranks, own, other = self._members[group], process_group.rank(), args[group_at + 1]
-                if 0 <= other < len(ranks) and 0 <= own < len(ranks):
-                    self._partners.note(ranks[other] - ranks[own], sends=op == b"send")
-            shape, place = self._describe_first(args[tensor_at], typed)
-            return group, self._watch.entered(group, op, shape, counts=counts), place
+                ranks = self._members[group]
+                group_rank = process_group.rank()
+                peer_rank = args[group_at + 1]
+                if 0 <= peer_rank < len(ranks) and 0 <= group_rank < len(ranks):
+                    self._partners.note(ranks[peer_rank] - ranks[group_rank], sends=op == b"send")
+
+            shape, device_index = self._describe_first(args[tensor_at], typed)
+            return group, self._watch.entered(group, op, shape, counts=counts), device_index
         except Exception as error:
             self._watch.failed(error)
             return None, 0, _ELSEWHERE
@@ -192,27 +211,29 @@ class Collectives:
 
 @lru_cache(maxsize=4096)
 def _text(dtype: torch.dtype, shape: torch.Size | None) -> bytes:
-    name = str(dtype).removeprefix("torch.")
-    return (name if shape is None else f"{name}{list(shape)}").encode()[: layout.SHAPE_BYTES]
+    text = str(dtype).removeprefix("torch.")
+    if shape is not None:
+        text += str(list(shape))
+    return text.encode()[: layout.SHAPE_BYTES]
 
 
 def _describe(tensor: torch.Tensor, typed: bool) -> tuple[bytes, int]:
     """Return the type and shape as text, and the index of the CUDA device, ``_HOST`` or ``_ELSEWHERE``."""
     if tensor.is_cpu:
-        place = _HOST
+        device_index = _HOST
     elif tensor.is_cuda:
-        place = tensor.device.index
+        device_index = tensor.device.index
     else:
-        place = _ELSEWHERE
-    return _text(tensor.dtype, None if typed else tensor.shape), place
+        device_index = _ELSEWHERE
+    return _text(tensor.dtype, None if typed else tensor.shape), device_index
 
 
 def _names(library: str) -> list[str]:
     """Return the names of a library's operations that have no function under our key yet, without overloads."""
-    start = f"{library}::"
-    names = {name for name in torch._C._dispatch_get_all_op_names() if name.startswith(start) and "." not in name}
-    free = (name for name in names if not torch._C._dispatch_has_kernel_for_dispatch_key(name, _KEY))
-    return sorted(name.removeprefix(start) for name in free)
+    prefix = f"{library}::"
+    names = {name for name in torch._C._dispatch_get_all_op_names() if name.startswith(prefix) and "." not in name}
+    without_kernel = (name for name in names if not torch._C._dispatch_has_kernel_for_dispatch_key(name, _KEY))
+    return sorted(name.removeprefix(prefix) for name in without_kernel)
 
 
 class Partners:
@@ -235,10 +256,14 @@ class Partners:
         """Record a send or a receive. ``distance``: the other rank minus this one."""
         step = layout.COUNTERS.unpack_from(self._page, layout.COUNTERS_AT)[0]
         if step != self._step:
-            both = self._sent & self._received
-            if both and step - self._step <= layout.PARTNERS_WITHIN_STEPS:
-                layout.PARTNERS.pack_into(self._page, layout.PARTNERS_AT, step, min(both), max(both))
+            two_way = self._sent & self._received
+            if two_way and step - self._step <= layout.PARTNERS_WITHIN_STEPS:
+                layout.PARTNERS.pack_into(self._page, layout.PARTNERS_AT, step, min(two_way), max(two_way))
             self._step = step
             self._sent = set()
             self._received = set()
-        (self._sent if sends else self._received).add(distance)
+
+        if sends:
+            self._sent.add(distance)
+        else:
+            self._received.add(distance)

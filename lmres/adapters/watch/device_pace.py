@@ -88,23 +88,25 @@ class DevicePacer:
 
     def _changed(self, span: DeviceSpan, change: _Change) -> None:
         times = self._times
-        began = self._began
+        step_start = self._began
         is_measured = span.stream == self._stream
-        if not is_measured and began is not None and change.phase not in _LEARNING:
+        if not is_measured and step_start is not None and change.phase not in _LEARNING:
             return
+
         times.event(span.queued_ns, span.returned_ns, span.end_ns, waited_ns=change.waited_ns)
         times.phase = change.phase
-        if began is None or not is_measured or change.dropped != began.dropped:
+        if step_start is None or not is_measured or change.dropped != step_start.dropped:
             times.next_step(0)
-        elif change.step != began.step:
-            times.next_step(change.step - began.step)
+        elif change.step != step_start.step:
+            times.next_step(change.step - step_start.step)
         else:
             return
+
         self._stream = span.stream
         self._began = change
         total = times.total
-        phases = (*total.stream, *total.host, *total.held)
-        PACE.pack_into(self._page, PACE_AT, total.steps + 1, total.waiting, total.kernels, *phases)
+        phase_times = (*total.stream, *total.host, *total.held)
+        PACE.pack_into(self._page, PACE_AT, total.steps + 1, total.waiting, total.kernels, *phase_times)
 
 
 untraced(DevicePacer.mark.__code__, all_below=True)

@@ -30,29 +30,35 @@ class WatchedGroup:
 
 def short_name(name: str) -> bytes:
     """Shorten a group's name with a checksum. The result is equal on all ranks and differs from other groups."""
-    full = name.encode("utf-8", "replace")
-    if len(full) <= NAME_BYTES:
-        return full
-    return full[: NAME_BYTES - 9].decode("utf-8", "ignore").encode() + b"#%08x" % zlib.crc32(full)
+    encoded = name.encode("utf-8", "replace")
+    if len(encoded) <= NAME_BYTES:
+        return encoded
+    suffix = b"#%08x" % zlib.crc32(encoded)
+    prefix = encoded[: NAME_BYTES - len(suffix)].decode("utf-8", "ignore").encode()
+    return prefix + suffix
 
 
 def ranks_text(ranks: list[int]) -> str:
     """Format ranks as ranges such as ``0-3,8`` or ``0-12/4`` (every fourth)."""
-    parts = []
-    at = 0
-    while at < len(ranks):
-        first = ranks[at]
-        end = at + 1
-        step = ranks[end] - first if end < len(ranks) else 0
-        while step > 0 and end < len(ranks) and ranks[end] - ranks[end - 1] == step:
+    ranges = []
+    start = 0
+    while start < len(ranks):
+        first = ranks[start]
+        end = start + 1
+        stride = ranks[end] - first if end < len(ranks) else 0
+        while stride > 0 and end < len(ranks) and ranks[end] - ranks[end - 1] == stride:
             end += 1
-        if end - at >= 3 or (step == 1 and end - at == 2):
-            parts.append(f"{first}-{ranks[end - 1]}" + (f"/{step}" if step > 1 else ""))
+
+        length = end - start
+        if stride == 1 and length >= 2:
+            ranges.append(f"{first}-{ranks[end - 1]}")
+        elif length >= 3:
+            ranges.append(f"{first}-{ranks[end - 1]}/{stride}")
         else:
-            end = at + 1
-            parts.append(str(first))
-        at = end
-    return ",".join(parts)
+            end = start + 1
+            ranges.append(str(first))
+        start = end
+    return ",".join(ranges)
 
 
 def ranks_of(process_group: torch.distributed.ProcessGroup) -> list[int]:

@@ -49,13 +49,14 @@ def start_inspector(uses_gpu: Callable[[], bool]) -> int:
     descriptor = _create_file()
     faulthandler.register(SIGNAL, file=descriptor, all_threads=False, chain=False)
     os.register_at_fork(after_in_child=lambda: faulthandler.unregister(SIGNAL))  # the file belongs to the parent
+
     is_ready = threading.Event()
     # The thread inherits the mask, so it never takes a signal of the program. ``threading`` does not list it.
-    mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+    previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     try:
         _thread.start_new_thread(_serve, (descriptor, uses_gpu, is_ready))
     finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
     is_ready.wait(_START_TIMEOUT_S)
     return descriptor
 
@@ -66,6 +67,7 @@ def other_thread_stacks() -> dict[int, ThreadStack]:
     threads: dict[int, threading.Thread] = vars(threading)["_active"].copy()
     frames = current_frames()
     del frames[_thread.get_ident()]  # a frame that refers to itself would keep the variables of all others alive
+
     stacks = {}
     for ident, frame in frames.items():
         thread = threads.get(ident)
@@ -80,16 +82,16 @@ def other_thread_stacks() -> dict[int, ThreadStack]:
 
 def _create_file() -> int:
     """Create the file for the answers. Its descriptor is high, because some programs close all low ones."""
-    memory = linux.memfd_create(STACKS_FILE)
+    memfd = linux.memfd_create(STACKS_FILE)
     try:
-        limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-        if limit == resource.RLIM_INFINITY:
+        soft_limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        if soft_limit == resource.RLIM_INFINITY:
             highest = _HIGHEST_DESCRIPTOR
         else:
-            highest = min(limit, _HIGHEST_DESCRIPTOR)
-        descriptor = fcntl.fcntl(memory, fcntl.F_DUPFD_CLOEXEC, max(3, highest - _DESCRIPTORS_ABOVE))
+            highest = min(soft_limit, _HIGHEST_DESCRIPTOR)
+        descriptor = fcntl.fcntl(memfd, fcntl.F_DUPFD_CLOEXEC, max(3, highest - _DESCRIPTORS_ABOVE))
     finally:
-        os.close(memory)
+        os.close(memfd)
     fcntl.fcntl(descriptor, fcntl.F_SETFL, fcntl.fcntl(descriptor, fcntl.F_GETFL) | os.O_APPEND)
     return descriptor
 
@@ -99,6 +101,7 @@ def _serve(descriptor: int, uses_gpu: Callable[[], bool], is_ready: threading.Ev
     with contextlib.suppress(OSError):  # without the name the agent gets no stacks, and reports that
         Path("/proc/thread-self/comm").write_text(INSPECTOR_THREAD)
     is_ready.set()
+
     while True:
         signal.sigwait({SIGNAL})
         answer = _inspect(uses_gpu()).encode()

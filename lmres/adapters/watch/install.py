@@ -31,23 +31,24 @@ from lmres.link.messages import WatchStatus
 
 def build(session: WorkerSession) -> WorkerWatch:
     """Wrap torch's functions and start recording. If this raises, the wrappers only pass calls on."""
-    folder = os.path.join(os.path.dirname(os.path.abspath(torch.__file__)), "")  # noqa: PTH100, PTH118, PTH120
-    watch = WorkerWatch(session, folder, lambda reason: session.send(WatchStatus(armed=False, reason=reason)))
+    torch_folder = os.path.join(os.path.dirname(os.path.abspath(torch.__file__)), "")  # noqa: PTH100, PTH118, PTH120
+    watch = WorkerWatch(session, torch_folder, lambda reason: session.send(WatchStatus(armed=False, reason=reason)))
     _wrap_phases(watch)
     if torch.distributed.is_available():
         Collectives(watch, session.page).install()
+
     status = WatchStatus(armed=True)
     if not is_among(SIGNAL, b"SigCgt", b"SigIgn"):
         status = WatchStatus(armed=True, signal=SIGNAL, stacks_fd=start_inspector(torch.cuda.is_initialized))
     watch.begin()
 
-    def returned() -> None:
+    def on_main_returned() -> None:
         watch.returned()
         atexit.register(watch.returned)  # it runs first, when the threads have ended; one may train until then
 
     # These calls are made when the main module has ended, the newest first. That of thread pools waits for their work.
     importlib.import_module("concurrent.futures.thread")
-    vars(threading)["_register_atexit"](returned)
+    vars(threading)["_register_atexit"](on_main_returned)
     atexit.register(_AfterExitHandlers(watch))
     session.send(status)
     return watch
@@ -71,15 +72,15 @@ class _AfterExitHandlers:
 def _wrap_phases(watch: WorkerWatch) -> None:
     untraced(WorkerWatch.within.__code__)
 
-    def phase(code: int, *inside: int) -> Callable[[Callable[..., object]], Callable[..., object]]:
+    def as_phase(code: int, *enclosing: int) -> Callable[[Callable[..., object]], Callable[..., object]]:
         """Make each call a phase, except within that phase and those ``inside``."""
-        codes = watch.codes
-        main = watch.main
-        inside = (code, *inside)
+        phase_stack = watch.codes
+        main_thread = watch.main
+        enclosing = (code, *enclosing)
 
         def wrap(original: Callable[..., object]) -> Callable[..., object]:
             def call(*args: object, **kwargs: object) -> object:
-                if is_compiling() or not watch.on or codes[-1] in inside or get_ident() != main:
+                if is_compiling() or not watch.on or phase_stack[-1] in enclosing or get_ident() != main_thread:
                     return original(*args, **kwargs)
                 return watch.within(code, original, args, kwargs)
 
@@ -88,21 +89,23 @@ def _wrap_phases(watch: WorkerWatch) -> None:
         return wrap
 
     patches.wrap(table.FORWARDS, torch.nn.Module, "__call__", partial(_forwarding, watch))
-    patches.wrap(table.BACKWARDS, torch.autograd, "_engine_run_backward", phase(BACKWARD))
-    around_steps(phase(OPTIMIZER))
+    patches.wrap(table.BACKWARDS, torch.autograd, "_engine_run_backward", as_phase(BACKWARD))
+    around_steps(as_phase(OPTIMIZER))
     # Some programs call nothing else.
-    torch.cuda._lazy_call(lambda: patches.wrap(table.GRAPHS, torch.cuda.CUDAGraph, "replay", phase(FORWARD)))
-    patches.wrap(table.LOADERS, dataloader._BaseDataLoaderIter, "__next__", phase(LOADER))
-    patches.wrap(table.LOADERS, dataloader.DataLoader, "__iter__", phase(LOADER))
+    torch.cuda._lazy_call(lambda: patches.wrap(table.GRAPHS, torch.cuda.CUDAGraph, "replay", as_phase(FORWARD)))
+    patches.wrap(table.LOADERS, dataloader._BaseDataLoaderIter, "__next__", as_phase(LOADER))
+    patches.wrap(table.LOADERS, dataloader.DataLoader, "__iter__", as_phase(LOADER))
+
     for name in checkpoints.OPENERS:
         patches.wrap(table.FILES, torch.serialization, name, partial(_opening, watch))
     checkpoints.around_each(partial(_accessing, watch), "its checkpoint phases are not recorded")
+
     if torch.distributed.is_available():
         dist = torch.distributed
         for name in ("init_process_group", "new_group", "_verify_params_across_processes"):
-            patches.wrap(table.NEW_GROUPS, dist, name, phase(COLLECTIVE), dist.distributed_c10d)
-        patches.wrap(table.END_OF_GROUPS, dist, "destroy_process_group", phase(COLLECTIVE), dist.distributed_c10d)
-        patches.wrap(table.WAITS, dist, "_broadcast_coalesced", phase(COLLECTIVE))
+            patches.wrap(table.NEW_GROUPS, dist, name, as_phase(COLLECTIVE), dist.distributed_c10d)
+        patches.wrap(table.END_OF_GROUPS, dist, "destroy_process_group", as_phase(COLLECTIVE), dist.distributed_c10d)
+        patches.wrap(table.WAITS, dist, "_broadcast_coalesced", as_phase(COLLECTIVE))
         patches.wrap(table.WAITS, dist.Work, "wait", partial(_wait, watch))
 
 
@@ -112,11 +115,11 @@ def _forwarding(watch: WorkerWatch, original: Callable[..., object]) -> Callable
     With stacks, ``torch.profiler`` takes the variable ``self`` of each frame with this code for a module, without a
     check. So no other wrapper may share the code.
     """
-    codes = watch.codes
-    main = watch.main
+    phase_stack = watch.codes
+    main_thread = watch.main
 
     def call(self: torch.nn.Module, *args: object, **kwargs: object) -> object:
-        if is_compiling() or not watch.on or codes[-1] in (FORWARD, BACKWARD) or get_ident() != main:
+        if is_compiling() or not watch.on or phase_stack[-1] in (FORWARD, BACKWARD) or get_ident() != main_thread:
             return original(self, *args, **kwargs)
         return watch.within(FORWARD, original, (self, *args), kwargs)
 
@@ -148,21 +151,23 @@ def _opening(
 
 
 def _wait(watch: WorkerWatch, original: Callable[..., object]) -> Callable[..., object]:
-    main = watch.main
-    device = watch.device
-    on_device = partial(device.waiting, original)
+    main_thread = watch.main
+    timeline = watch.device
+    wait_in_span = partial(timeline.waiting, original)
 
     def wait(self: object, *args: object, **kwargs: object) -> object:
         if is_compiling() or not watch.on:
             return original(self, *args, **kwargs)
         thread = get_ident()
-        call = on_device if thread in device.waiters else original
-        if thread != main:
+        call = wait_in_span if thread in timeline.waiters else original
+        if thread != main_thread:
             return call(self, *args, **kwargs)
-        sync, watch.sync = watch.sync, None
+
+        sync_op = watch.sync
+        watch.sync = None
         result = watch.within(COLLECTIVE, call, (self, *args), kwargs)
-        if sync is not None:
-            watch.over(*sync)
+        if sync_op is not None:
+            watch.over(*sync_op)
         return result
 
     return wait

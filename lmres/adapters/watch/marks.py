@@ -78,7 +78,8 @@ class WorkerWatch:
     def returned(self) -> None:
         """Record that the main module has ended. The program's other threads and its exit handlers may still run."""
         if self.on:
-            NOTE.pack_into(self._page, layout.RETURNED_AT, COUNTERS.unpack_from(self._page, COUNTERS_AT)[0] + 1)
+            step = COUNTERS.unpack_from(self._page, COUNTERS_AT)[0]
+            NOTE.pack_into(self._page, layout.RETURNED_AT, step + 1)
 
     def ending(self) -> None:
         """Record that all exit handlers have run, and only the interpreter's teardown is left."""
@@ -95,11 +96,12 @@ class WorkerWatch:
 
     def failed(self, error: BaseException) -> None:
         """Handle an exception in our recording: raise it if the program's code raised it, otherwise stop recording."""
-        trace = error.__traceback__
-        while trace is not None and trace.tb_next is not None:
-            trace = trace.tb_next
-        if trace is not None and not trace.tb_frame.f_code.co_filename.startswith(self._code_folders):
+        traceback = error.__traceback__
+        while traceback is not None and traceback.tb_next is not None:
+            traceback = traceback.tb_next
+        if traceback is not None and not traceback.tb_frame.f_code.co_filename.startswith(self._code_folders):
             raise error
+
         if self.on:
             self.on = False
             with contextlib.suppress(Exception):
@@ -140,25 +142,26 @@ class WorkerWatch:
     def progress(self) -> None:
         """Record progress within the present phase."""
         try:
-            now = time.monotonic_ns()
-            EVENT_PHASE.pack_into(self._page, EVENT_AT, next(self._events), now, self.codes[-1], now)
+            now_ns = time.monotonic_ns()
+            EVENT_PHASE.pack_into(self._page, EVENT_AT, next(self._events), now_ns, self.codes[-1], now_ns)
         except Exception as error:
             self.failed(error)
 
     def _enter(self, code: int) -> None:
         try:
-            now = time.monotonic_ns()
-            timed = self._timed[-1]
-            if timed:
-                self._spend(timed, now - self._since)
-            self._since = now
+            now_ns = time.monotonic_ns()
+            timed_phase = self._timed[-1]
+            if timed_phase:
+                self._spend(timed_phase, now_ns - self._since)
+            self._since = now_ns
+
             if self.codes[0] != USER and code in _LEARNING:
                 self.codes[0] = USER
                 NOTE.pack_into(self._page, layout.IN_LOOP_AT, 1)
             self.codes.append(code)
-            self._timed.append(code if code >= COLLECTIVE else timed)
-            EVENT_PHASE.pack_into(self._page, EVENT_AT, next(self._events), now, code, now)
-            if self.device.on and not timed and code != COLLECTIVE:
+            self._timed.append(code if code >= COLLECTIVE else timed_phase)
+            EVENT_PHASE.pack_into(self._page, EVENT_AT, next(self._events), now_ns, code, now_ns)
+            if self.device.on and not timed_phase and code != COLLECTIVE:
                 self._pacer.mark(code)
         except Exception as error:
             self.failed(error)
@@ -166,19 +169,24 @@ class WorkerWatch:
     def _leave(self, depth: int, backward_ns: int) -> None:
         """Return to the phases below ``depth``. ``backward_ns``: when the backward that ends here began."""
         try:
-            now = time.monotonic_ns()
-            timed = self._timed[-1]
-            if timed:
-                self._spend(timed, now - self._since)
+            now_ns = time.monotonic_ns()
+            timed_phase = self._timed[-1]
+            if timed_phase:
+                self._spend(timed_phase, now_ns - self._since)
             elif backward_ns and self._last_entry[0] > backward_ns:
-                entered_ns, counted_ns = self._last_entry
-                self._spend(COLLECTIVE, max(0, now - entered_ns - (self._times[COLLECTIVE] - counted_ns)))
-            waited_ns = now - self._since
-            self._since = now
+                entered_ns, total_at_entry_ns = self._last_entry
+                already_counted_ns = self._times[COLLECTIVE] - total_at_entry_ns
+                self._spend(COLLECTIVE, max(0, now_ns - entered_ns - already_counted_ns))
+            waited_ns = now_ns - self._since
+            self._since = now_ns
+
             del self.codes[depth:], self._timed[depth:]
-            EVENT_PHASE.pack_into(self._page, EVENT_AT, next(self._events), now, self.codes[-1], now)
-            if self.device.on and not self._timed[-1] and (timed != COLLECTIVE or waited_ns >= _BLOCKED_NS):
-                self._pacer.mark(self.codes[-1], waited_ns if timed == COLLECTIVE else 0)
+            EVENT_PHASE.pack_into(self._page, EVENT_AT, next(self._events), now_ns, self.codes[-1], now_ns)
+            if self.device.on and not self._timed[-1]:
+                if timed_phase != COLLECTIVE:
+                    self._pacer.mark(self.codes[-1])
+                elif waited_ns >= _BLOCKED_NS:
+                    self._pacer.mark(self.codes[-1], waited_ns)
         except Exception as error:
             self.failed(error)
 
@@ -191,16 +199,16 @@ class WorkerWatch:
     def accessing_files(self, *, saves: bool) -> Iterator[None]:
         """Record a phase of the main thread. A save is counted in any thread."""
         depth = len(self.codes)
-        counts = saves and self.on
+        counts_as_save = saves and self.on
         is_phase = self.on and self.codes[-1] != CHECKPOINT_IO and threading.get_ident() == self.main
-        if counts:
+        if counts_as_save:
             self._count_saves(1)
         try:
             if is_phase:
                 self._enter(CHECKPOINT_IO)
             yield
         finally:
-            if counts:
+            if counts_as_save:
                 self._count_saves(-1)
             if is_phase:
                 self._leave(depth, 0)
@@ -219,25 +227,29 @@ class WorkerWatch:
         with self._lock:
             if group.row < 0:
                 self._assign_row(group)
-            now = time.monotonic_ns()
-            number = 0
+            now_ns = time.monotonic_ns()
+            seq = 0
             if counts:
-                group.entered = number = group.entered + 1
-            group.written = index = group.written + 1
-            group.used = now
-            at = GROUP_AT + group.row * GROUP_BYTES
+                seq = group.entered + 1
+                group.entered = seq
+            index = group.written + 1
+            group.written = index
+            group.used = now_ns
+
+            row_offset = GROUP_AT + group.row * GROUP_BYTES
             page = self._page
             step = COUNTERS.unpack_from(page, COUNTERS_AT)[0]
-            entry_at = at + layout.RING_AT + (index - 1) % layout.RING * OP.size
-            OP.pack_into(page, entry_at, index, number, step, op, shape, index)
-            layout.GROUP.pack_into(page, at, index, group.entered, group.left)
+            entry_offset = row_offset + layout.RING_AT + (index - 1) % layout.RING * OP.size
+            OP.pack_into(page, entry_offset, index, seq, step, op, shape, index)
+            layout.GROUP.pack_into(page, row_offset, index, group.entered, group.left)
+
             if counts:
-                self._last_entry = (now, self._times[COLLECTIVE])
+                self._last_entry = (now_ns, self._times[COLLECTIVE])
             if BACKWARD in self.codes:
                 self.reductions += 1
             if self.codes[-1] == BACKWARD:
-                layout.EVENT.pack_into(page, EVENT_AT, next(self._events), now)
-            return number
+                layout.EVENT.pack_into(page, EVENT_AT, next(self._events), now_ns)
+            return seq
 
     def over(self, group: WatchedGroup, number: int) -> None:
         """Record that an operation has completed."""
@@ -245,8 +257,8 @@ class WorkerWatch:
             with self._lock:
                 group.left = max(group.left, number)
                 if group.row >= 0:
-                    at = GROUP_AT + group.row * GROUP_BYTES
-                    layout.GROUP.pack_into(self._page, at, group.written, group.entered, group.left)
+                    row_offset = GROUP_AT + group.row * GROUP_BYTES
+                    layout.GROUP.pack_into(self._page, row_offset, group.written, group.entered, group.left)
         except Exception as error:
             self.failed(error)
 
@@ -263,14 +275,16 @@ class WorkerWatch:
             group.row = len(self._table)
             self._table.append(group)
         else:
-            oldest = min(self._table, key=lambda g: g.used)
-            group.row, oldest.row = oldest.row, -1
+            oldest = min(self._table, key=lambda candidate: candidate.used)
+            group.row = oldest.row
+            oldest.row = -1
             self._table[group.row] = group
         group.written = 0
-        at = GROUP_AT + group.row * GROUP_BYTES
+
+        row_offset = GROUP_AT + group.row * GROUP_BYTES
         page = self._page
-        page[at : at + GROUP_BYTES] = bytes(GROUP_BYTES)
-        layout.GROUP.pack_into(page, at, 0, group.entered, group.left)
-        NOTE.pack_into(page, at + layout.STARTED_AT, group.started + 1)
-        layout.GROUP_TEXTS.pack_into(page, at + layout.GROUP_TEXTS_AT, group.name, group.ranks)
+        page[row_offset : row_offset + GROUP_BYTES] = bytes(GROUP_BYTES)
+        layout.GROUP.pack_into(page, row_offset, 0, group.entered, group.left)
+        NOTE.pack_into(page, row_offset + layout.STARTED_AT, group.started + 1)
+        layout.GROUP_TEXTS.pack_into(page, row_offset + layout.GROUP_TEXTS_AT, group.name, group.ranks)
         layout.GROUPS.pack_into(page, layout.GROUPS_AT, len(self._table))

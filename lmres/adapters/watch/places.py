@@ -37,12 +37,14 @@ class PlaceFinder:
         """Call this at the end of each step."""
         if time.monotonic() < self._due_s or threading.current_thread() is not threading.main_thread():
             return
+
         if sys.getprofile() == self._on_event:
             sys.setprofile(None)
         self._note_idle_threads()
         if len(self._steps) == PROFILED_STEPS:
             self._report()
             return
+
         self._steps.append(set())
         for frame, line in traceback.walk_stack(sys._getframe()):  # the loop's callers make no call while it runs
             self._note(frame, line)
@@ -51,7 +53,8 @@ class PlaceFinder:
             sys.setprofile(self._on_event)
 
     def _report(self) -> None:
-        self._send(UsualPlaces(checksums(set.intersection(*self._steps), self._idle_stacks)))
+        common_sites = set.intersection(*self._steps)
+        self._send(UsualPlaces(checksums(common_sites, self._idle_stacks)))
         self._steps = []
         self._idle_stacks = set()
         self._thread_times_ns = {}

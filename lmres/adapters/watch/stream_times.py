@@ -80,52 +80,70 @@ class StreamTimes:
         if self.phase == WAITING or self._last is None or self._step is None:
             self.waited(returned_ns, device_ns)
             return
-        (began_ns, since_ns), step, offset = self._last, self._step, self._offset_at(device_ns)
-        device_ns = max(device_ns, since_ns)
-        reached_ns = since_ns + offset
-        ended_ns = max(began_ns, queued_ns - waited_ns)
-        idle = min(device_ns - since_ns, max(0, queued_ns - max(reached_ns, ended_ns)))
-        step.waiting += idle
-        step.stream[self.phase] += device_ns - since_ns - idle
+
+        host_start_ns, device_start_ns = self._last
+        step = self._step
+        offset = self._offset_at(device_ns)
+        device_ns = max(device_ns, device_start_ns)
+        reached_ns = device_start_ns + offset
+        host_end_ns = max(host_start_ns, queued_ns - waited_ns)
+
+        idle_ns = min(device_ns - device_start_ns, max(0, queued_ns - max(reached_ns, host_end_ns)))
+        step.waiting += idle_ns
+        step.stream[self.phase] += device_ns - device_start_ns - idle_ns
         step.kernels += max(0, device_ns + offset - max(reached_ns, queued_ns))
-        if began_ns < reached_ns <= ended_ns and self.phase != _LOADER:
-            held = reached_ns - began_ns
+
+        if host_start_ns < reached_ns <= host_end_ns and self.phase != _LOADER:
+            blocked_ns = reached_ns - host_start_ns
         else:
-            held = 0
-        step.host[self.phase] += ended_ns - began_ns - held
-        step.held[self.phase] += held
-        self._last = (max(began_ns, returned_ns), device_ns)
+            blocked_ns = 0
+        step.host[self.phase] += host_end_ns - host_start_ns - blocked_ns
+        step.held[self.phase] += blocked_ns
+        self._last = (max(host_start_ns, returned_ns), device_ns)
 
     def waited(self, returned_ns: int, device_ns: int) -> None:
         """Add the time up to an event that ends a wait of the stream."""
-        began_ns, since_ns = self._last or (returned_ns, device_ns)
+        host_start_ns, device_start_ns = self._last or (returned_ns, device_ns)
         if self._step is not None:
-            self._step.waiting += max(0, device_ns - since_ns)
-        self._last = (max(began_ns, returned_ns), max(since_ns, device_ns))
+            self._step.waiting += max(0, device_ns - device_start_ns)
+        self._last = (max(host_start_ns, returned_ns), max(device_start_ns, device_ns))
 
     def next_step(self, completed: int) -> None:
         """Begin a step at the last event. ``completed``: steps since the last call; 0 drops what has been measured."""
-        step, total, self._step = self._step, self.total, PhaseTimes()
+        step = self._step
+        self._step = PhaseTimes()
         if step is None or self._last is None or completed <= 0:
             return
-        now = self._last[1]
+
+        _, device_ns = self._last
         recent = self._recent
-        recent.append((now, step.host))
-        while len(recent) > RECENT_STEPS and now - recent[0][0] > RECENT_NS:
+        recent.append((device_ns, step.host))
+        while len(recent) > RECENT_STEPS:
+            oldest_ns, _ = recent[0]
+            if device_ns - oldest_ns <= RECENT_NS:
+                break
             recent.popleft()
+
+        total = self.total
         total.steps += completed
         total.waiting += step.waiting
         total.kernels += step.kernels
-        for phase, (host, held) in enumerate(zip(step.host, step.held, strict=True)):
-            often = sorted(earlier[phase] for _, earlier in recent)[(len(recent) - 1) * 3 // 4]
-            if abs(host + held - self._steady[phase][0]) > _ALIKE * (host + held):
-                self._steady[phase] = (host + held, host)
-            more = min(held, max(host, often, self._steady[phase][1]) - host)
-            total.host[phase] += host + more
-            total.held[phase] += held - more
+        for phase, (host_ns, blocked_ns) in enumerate(zip(step.host, step.held, strict=True)):
+            history = sorted(host_times[phase] for _, host_times in recent)
+            upper_quartile_ns = history[(len(history) - 1) * 3 // 4]
+
+            elapsed_ns = host_ns + blocked_ns
+            baseline_elapsed_ns, baseline_host_ns = self._steady[phase]
+            if abs(elapsed_ns - baseline_elapsed_ns) > _ALIKE * elapsed_ns:
+                self._steady[phase] = (elapsed_ns, host_ns)
+                baseline_host_ns = host_ns
+
+            correction_ns = min(blocked_ns, max(host_ns, upper_quartile_ns, baseline_host_ns) - host_ns)
+            total.host[phase] += host_ns + correction_ns
+            total.held[phase] += blocked_ns - correction_ns
             total.stream[phase] += step.stream[phase]
 
     def _offset_at(self, device_ns: int) -> int:
         assert self._offset is not None
-        offset, known_ns = self._offset
-        return offset - abs(device_ns - known_ns) // _DRIFT
+        offset, measured_at_ns = self._offset
+        return offset - abs(device_ns - measured_at_ns) // _DRIFT

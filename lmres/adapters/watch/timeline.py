@@ -66,7 +66,10 @@ class DeviceSpan:
         self.end: torch.cuda.Event | None = None
         self.is_listed = False
         self.is_void = False
-        self.queued_ns = self.returned_ns = self.pending_ns = time.monotonic_ns()
+        now_ns = time.monotonic_ns()
+        self.queued_ns = now_ns
+        self.returned_ns = now_ns
+        self.pending_ns = now_ns
         self.begin_ns = 0
         self.end_ns = 0
 
@@ -121,6 +124,7 @@ class DeviceTimeline:
         if len(self._spans) >= MAX_SPANS:
             self.dropped += 1
             return None
+
         span = DeviceSpan(kind, self._device, group, number, tag)
         try:
             if torch.cuda.is_current_stream_capturing():
@@ -160,7 +164,8 @@ class DeviceTimeline:
     def detach(self) -> None:
         """Stop in a forked child, which has neither the device nor the poller."""
         self.on = False
-        self._over, self._polling = threading.Event(), threading.Lock()
+        self._over = threading.Event()
+        self._polling = threading.Lock()
 
     def stop(self) -> None:
         """End the poller. A thread that is inside torch when the interpreter exits would abort the process."""
@@ -174,6 +179,7 @@ class DeviceTimeline:
             if self._thread is not None:
                 return
             self._thread = threading.Thread(target=self._run, name="lmres-device", daemon=True)
+
         self._in_graph = graphs.is_recording()
         graphs.before.append(self._graph_begins)
         graphs.after.append(self._graph_ends)
@@ -223,7 +229,10 @@ class DeviceTimeline:
             self.on = False
             self._over.set()
             cause = f"{type(error).__name__}: {error}".splitlines()[0]
-            say(f"lmres: the GPU is no longer watched in this worker ({cause}); if it hangs, it will not be named")
+            say(
+                f"lmres: GPU progress monitoring stopped in this worker ({cause}); if this GPU hangs, lmres cannot"
+                " identify it as the cause"
+            )
 
     # -- the poller ---------------------------------------------------------------------------------------------------
 
@@ -237,14 +246,14 @@ class DeviceTimeline:
     def poll(self) -> None:
         """Pass the events that have completed, and write the result to the page."""
         with self._polling:
-            passed = self._reader.passed
-            now = time.monotonic_ns()
+            previous_count = self._reader.passed
+            now_ns = time.monotonic_ns()
             for _ in range(len(self._spans)):
                 if not self.on or self._in_graph:
                     return
                 if not self._reader.pass_oldest(self._spans):
                     break
-            self._reader.publish(now, has_moved=self._reader.passed != passed, is_idle=not self._spans)
+            self._reader.publish(now_ns, has_moved=self._reader.passed != previous_count, is_idle=not self._spans)
 
 
 class _SpanReader:
@@ -266,10 +275,14 @@ class _SpanReader:
         """Write the progress to the page, with the longest recent stall."""
         if has_moved or not self._moved_ns:
             self._moved_ns = now
-        stall_ns, stall_at = self._stall
-        if now - self._moved_ns >= stall_ns or now - stall_at > STALL_KEPT_NS:
-            self._stall = (now - self._moved_ns, now)
-        DEVICE.pack_into(self._page, DEVICE_AT, self.passed, self._moved_ns, now, self._stall[0])
+
+        current_stall_ns = now - self._moved_ns
+        longest_stall_ns, recorded_at_ns = self._stall
+        if current_stall_ns >= longest_stall_ns or now - recorded_at_ns > STALL_KEPT_NS:
+            longest_stall_ns = current_stall_ns
+            self._stall = (current_stall_ns, now)
+
+        DEVICE.pack_into(self._page, DEVICE_AT, self.passed, self._moved_ns, now, longest_stall_ns)
         if is_idle:  # a device without work does not stall
             self._moved_ns = 0
 
@@ -277,49 +290,63 @@ class _SpanReader:
         """Remove the oldest span if it has completed, and return whether it has."""
         span = spans[0]
         if span.is_void:
-            self.passed = (self.passed | 1) + 1
+            self.passed = (self.passed | 1) + 1  # the next even number
             spans.popleft()
             return True
         if span.device != self._current:
-            torch.cuda.set_device(span.device)  # otherwise the poller's first call would create a context on device 0
-            self._current = span.device
-            self._clock = (None, self._clock[1])
-            # Else this thread's queries would break a CUDA graph that is not recorded through ``torch.cuda.CUDAGraph``.
-            with contextlib.suppress(OSError, AttributeError):  # not NVIDIA's driver
-                driver = ctypes.CDLL("libcuda.so.1", mode=os.RTLD_NOLOAD)
-                driver.cuThreadExchangeStreamCaptureMode(ctypes.byref(ctypes.c_int(_THREAD_LOCAL)))
-        asked_ns = time.monotonic_ns()
-        end = span.end
-        has_ended = end is not None and end.query()
-        if end is not None and not has_ended:
-            span.pending_ns = asked_ns
+            self._switch_device(span.device)
+
+        queried_ns = time.monotonic_ns()
+        end_event = span.end
+        has_ended = end_event is not None and end_event.query()
+        if end_event is not None and not has_ended:
+            span.pending_ns = queried_ns
+
         if self.passed % 2 == 0:
-            if not has_ended and (span.begin is None or span.kind == MARK or not span.begin.query()):
+            has_begun = has_ended or (span.begin is not None and span.kind != MARK and span.begin.query())
+            if not has_begun:
                 return False
             if span.group is not None and span.number:
                 self._on_started(span.group, span.number)
             self.passed += 1
         if not has_ended:
             return False
+
         self.passed += 1
         spans.popleft()
         self._completed(span)
         return True
 
+    def _switch_device(self, device: int) -> None:
+        torch.cuda.set_device(device)  # otherwise the poller's first call would create a context on device 0
+        self._current = device
+        _, last_ns = self._clock
+        self._clock = (None, last_ns)
+
+        # Else this thread's queries would break a CUDA graph that is not recorded through ``torch.cuda.CUDAGraph``.
+        with contextlib.suppress(OSError, AttributeError):  # not NVIDIA's driver
+            driver = ctypes.CDLL("libcuda.so.1", mode=os.RTLD_NOLOAD)
+            driver.cuThreadExchangeStreamCaptureMode(ctypes.byref(ctypes.c_int(_THREAD_LOCAL)))
+
     def _completed(self, span: DeviceSpan) -> None:
         """Call the listeners. The span's last event is kept, because the next time is measured from it."""
-        last, last_ns = self._clock
+        last_event, last_ns = self._clock
         if self.listeners:
-            span.begin_ns = last_ns + (_between_ns(last, span.begin) if last is not None else 0)
-            span.end_ns = span.begin_ns + (_between_ns(span.begin, span.end) if span.kind != MARK else 0)
+            span.begin_ns = last_ns
+            if last_event is not None:
+                span.begin_ns += _between_ns(last_event, span.begin)
+            span.end_ns = span.begin_ns
+            if span.kind != MARK:
+                span.end_ns += _between_ns(span.begin, span.end)
             for listener in self.listeners:
                 listener(span)
         self._clock = (span.end, span.end_ns)
-        free = self.free[span.device]
-        if last is not None:
-            free.append(last)
+
+        event_pool = self.free[span.device]
+        if last_event is not None:
+            event_pool.append(last_event)
         if span.kind != MARK:
-            free.append(span.begin)
+            event_pool.append(span.begin)
 
 
 def _between_ns(first: torch.cuda.Event, second: torch.cuda.Event) -> int:
