@@ -72,7 +72,8 @@ class ReplicaThreads:
             if not self.leaving.is_set():
                 thread = threading.Thread(target=work, name=name, daemon=True)
                 thread.start()
-                self.started = [*(each for each in self.started if each.is_alive()), thread]
+                running = [other for other in self.started if other.is_alive()]
+                self.started = [*running, thread]
 
     def leave(self) -> None:
         with self.changed:
@@ -141,7 +142,10 @@ class Connector:
         self.rules = rules
         self.open_store = open_store
         self.threads = ReplicaThreads()
-        self.now = self.met = self.newest = _alone(membership.me)
+        solo_epoch = _alone(membership.me)
+        self.now = solo_epoch
+        self.met = solo_epoch
+        self.newest = solo_epoch
         self.deadline = WaitDeadline(self.threads.changed, lambda: self.met.cut())  # noqa: PLW0108
         self.seen = 0
         self._awaited = 0
@@ -179,6 +183,7 @@ class Connector:
         gloo.stop_connecting(self.threads.started)
         for store in self._stores:
             store.close()
+
         limit = TimeLimit(CONNECT_S + LAST_S)
         for thread in self.threads.started:
             while thread.is_alive() and not limit.is_over():
@@ -197,8 +202,8 @@ class Connector:
 
         def is_settled() -> bool:
             newest = self.newest
-            is_known = self.seen <= max(self._awaited, self.met.epoch.number)
-            if is_known or self.is_last or self.is_out or self.deadline.reason:
+            was_handled = self.seen <= max(self._awaited, self.met.epoch.number)
+            if was_handled or self.is_last or self.is_out or self.deadline.reason:
                 return True
             return newest.epoch.number >= self.seen and newest.entry is not None and newest.entry.is_settled
 
@@ -219,24 +224,27 @@ class Connector:
             self._leave(self.met)
         else:
             self._passed.append(self.met)
-        changed = self.threads.changed
+
+        condition = self.threads.changed
         while True:
             if isinstance(self._member.state, Skipping) and self.is_out:
                 self.membership.join()
-            with changed:
-                changed.wait_for(lambda: self.deadline.reason or self.newest.epoch.number > after, RENEW_S)
+
+            with condition:
+                condition.wait_for(lambda: self.deadline.reason or self.newest.epoch.number > after, RENEW_S)
                 state = self._member.state
                 if self.deadline.reason:
                     raise TimeoutError(self.deadline.reason)
                 if self.is_out and not isinstance(state, Entering):
-                    raise Outdated("the other replicas have gone on without this one")
+                    raise Outdated("this replica was removed from the quorum, and the others continued without it")
                 if self.newest.epoch.number > after:
                     self.met = self.newest
                     return
+
             if gloo.on_wait is not None:
                 gloo.on_wait()
             if isinstance(state, Finishing) and (self.is_last or state.limit.is_over()):
-                raise TimeoutError("the other replicas have ended")
+                raise TimeoutError("the other replicas have already finished")
             if self._has_left:
                 self._end_unfit()
             if self.is_last and isinstance(state, Entering) and not isinstance(state, Skipping):
@@ -273,8 +281,8 @@ class Connector:
         self._returns_left = RETURNS if self.rules.may_return else 0
         self._deserted = None
         if self.met.control.rank == self.met.present[0]:
-            members = [self.met.epoch.members[i].heartbeat(self.membership.rank) for i in self.met.present]
-            self.threads.start(functools.partial(self.membership.note_holders, members, step), "lmres-holders")
+            heartbeats = [self.met.epoch.members[i].heartbeat(self.membership.rank) for i in self.met.present]
+            self.threads.start(functools.partial(self.membership.note_holders, heartbeats, step), "lmres-holders")
 
     def awaits_stopped(self, step: int) -> bool:
         """Return whether the training must not begin again at this step yet, because a replica that was removed may
@@ -283,16 +291,20 @@ class Connector:
             return False
         if self._deserted is None:
             self._deserted = TimeLimit(STOPPED_S, turn_s=CONNECT_S)
-            log.warning("a stopped replica may have a newer state, so this one waits; end it to go on without it")
+            log.warning(
+                "a stopped replica may have a newer state, so this replica is waiting for it; resume the stopped"
+                " process, or kill it to continue without it"
+            )
         return not self._deserted.is_over()
 
     def end_with_others(self) -> None:
         """Raise SystemExit if the others have really finished. One that has failed with an exit code looks like that
         until its agent starts it again."""
+        wait_for_restart = functools.partial(self.threads.changed.wait_for, lambda: not self.is_last)
         with self.threads.changed:
-            if TimeLimit(LAST_S).wait(functools.partial(self.threads.changed.wait_for, lambda: not self.is_last)):
+            if TimeLimit(LAST_S).wait(wait_for_restart):
                 return
-        log.warning("the other replicas have finished the training, so this one ends")
+        log.warning("the other replicas have finished the training; exiting")
         self.threads.leave()
         raise SystemExit(0)
 
@@ -306,31 +318,33 @@ class Connector:
         A thread connects it, because that blocks if a member dies meanwhile."""
         rank = members.index(now.control.rank)
         size = len(members)
-        made: list[GlooGroup | Exception] = []
+        results: list[GlooGroup | Exception] = []
 
-        def work() -> None:
+        def connect_group() -> None:
             try:
                 result: GlooGroup | Exception = create(dist.PrefixStore(name, now.store), rank, size, GROUP_S)
             except RuntimeError as error:
                 result = GroupBroken(str(error))  # its frames would keep the parts of the group
             with self.threads.changed:
-                made.append(result)
+                results.append(result)
                 self.threads.changed.notify_all()
 
-        def wait() -> None:  # a member comes only when its program needs the group
-            while not made and not self.is_over(now):
+        def wait_for_group() -> None:  # a member comes only when its program needs the group
+            while not results and not self.is_over(now):
                 with self.threads.changed:
-                    self.threads.changed.wait_for(lambda: made, POLL_S)
+                    self.threads.changed.wait_for(lambda: results, POLL_S)
                 if gloo.on_wait is not None:
                     gloo.on_wait()
 
-        self.threads.start(work, "lmres-connect")
-        gloo.as_wait(wait)
-        if not made:
-            raise GroupBroken("a member was lost while the group was connected")
-        if isinstance(made[0], Exception):
-            raise GroupBroken(str(made[0]))
-        return made[0]
+        self.threads.start(connect_group, "lmres-connect")
+        gloo.as_wait(wait_for_group)
+
+        if not results:
+            raise GroupBroken("a replica left the quorum while the process group was connecting")
+        (outcome,) = results
+        if isinstance(outcome, Exception):
+            raise GroupBroken(str(outcome))
+        return outcome
 
     def is_over(self, connected: ConnectedEpoch) -> bool:
         """Return whether a member has left this epoch."""
@@ -343,31 +357,42 @@ class Connector:
     def _follow(self) -> None:
         while True:
             epoch = self.membership.next(self.seen)
+            is_last = epoch.is_last
             with self.threads.changed:
-                self.seen, self.is_last = epoch.number, epoch.is_last
+                self.seen = epoch.number
+                self.is_last = is_last
                 self.threads.changed.notify_all()
-            if self.threads.leaving.is_set() or (epoch.is_last and isinstance(self._member.state, Finishing)):
+            if self.threads.leaving.is_set() or (is_last and isinstance(self._member.state, Finishing)):
                 return
-            if epoch.index(self.membership.me.life) is None:
+
+            is_member = epoch.index(self.membership.me.life) is not None
+            if not is_member:
                 self._has_left = self.slot in epoch.finished
                 if self._has_left:  # this rank may still save its results, which needs no other replica
                     self.met.cut()
                     return
-                self._returns_left -= not self.is_out
-                if self._returns_left < 0:
-                    self._end_unfit()
-                with self.threads.changed:
-                    self.is_out = True
-                    self.met.cut()
-                    self.newest.cut()
+                self._on_evicted()
                 continue
+
             self.is_out = False
-            if len(epoch.members) >= self.least or epoch.is_last:
+            if len(epoch.members) >= self.least or is_last:
                 self.threads.start(functools.partial(self._prepare, epoch), "lmres-prepare")
 
+    def _on_evicted(self) -> None:
+        """Abort the collectives so that this process can rejoin, or exit if it has no attempts left."""
+        if not self.is_out:
+            self._returns_left -= 1
+        if self._returns_left < 0:
+            self._end_unfit()
+        with self.threads.changed:
+            self.is_out = True
+            self.met.cut()
+            self.newest.cut()
+
     def _end_unfit(self) -> NoReturn:
-        log.error("the other replicas continue without this one (slot %d), so this process ends", self.slot)
-        if len(self.membership.me.pulses) > 1:
+        log.error("this replica (slot %d) is no longer in the quorum, which continues without it; exiting", self.slot)
+        has_several_ranks = len(self.membership.me.pulses) > 1
+        if has_several_ranks:
             time.sleep(LEFT_OUT_S)
         os._exit(NOT_FIT)
 
@@ -378,36 +403,47 @@ class Connector:
         with self.threads.changed:
             if self.threads.leaving.is_set():
                 return
-            store, entries = (self.open_store(f"{epoch.number}/{name}/") for name in (self.membership.rank, "entry"))
-            self._stores = [*(each for each in self._stores if not each.is_closed), store, entries]
+            store = self.open_store(f"{epoch.number}/{self.membership.rank}/")
+            agreement_store = self.open_store(f"{epoch.number}/entry/")
+            self._stores = [other for other in self._stores if not other.is_closed] + [store, agreement_store]
         store.set_timeout(timedelta(seconds=CONNECT_S))
-        entries.set_timeout(timedelta(seconds=2 * CONNECT_S))  # the other ranks of a replica may connect later
-        with TimeLimit(math.inf).running() as waiting:
+        # The other ranks of a replica may connect later.
+        agreement_store.set_timeout(timedelta(seconds=2 * CONNECT_S))
+
+        with TimeLimit(math.inf).running() as timer:
             try:
                 control = GlooGroup(dist.PrefixStore("control", store), index, len(epoch.members), CONNECT_S)
             except RuntimeError as error:  # gloo's own timeouts go on while the job is stopped
-                self._try_again(epoch, store, error, was_stopped=waiting.missed_s() > CONNECT_S / 10)
+                was_stopped = timer.missed_s() > CONNECT_S / 10
+                self._try_again(epoch, store, error, was_stopped=was_stopped)
                 store.close()
-                entries.close()
+                agreement_store.close()
                 return
         store.set_timeout(gloo.FOREVER)  # a member may still compute when another one needs a group of the program
-        ranks = sum(len(member.pulses) for member in epoch.members)
-        every = self.rules.enters_every
-        entry = EntryAgreement(entries, ranks, self.threads.changed, self._member.training_step, every)
-        connected = ConnectedEpoch(epoch, store, control, tuple(range(len(epoch.members))), entry=entry)
+
+        num_ranks = sum(len(member.pulses) for member in epoch.members)
+        agreement = EntryAgreement(
+            agreement_store, num_ranks, self.threads.changed, self._member.training_step, self.rules.enters_every
+        )
+        all_members = tuple(range(len(epoch.members)))
+        connected = ConnectedEpoch(epoch, store, control, all_members, entry=agreement)
         with self.threads.changed:
             if self.newest.epoch.number > epoch.number:
                 self._leave(connected)
                 return
-            old, self.newest, met = self.newest, connected, self.met
+            superseded = self.newest
+            entered = self.met
+            self.newest = connected
             self.threads.changed.notify_all()
-        if old is not met:  # so the program will never enter it
-            self._leave(old)
-        if has_lost(met.epoch, epoch):
-            met.cut()
-        self._member.on_connected(met)
+
+        if superseded is not entered:  # so the program will never enter it
+            self._leave(superseded)
+        if has_lost(entered.epoch, epoch):
+            entered.cut()
+        self._member.on_connected(entered)
+
         try:
-            entry.agree()
+            agreement.agree()
         except RuntimeError as error:
             self._try_again(epoch, store, error)
 
@@ -419,18 +455,22 @@ class Connector:
         longer for that."""
         if isinstance(self._member.state, Entering) or self.newest.epoch.number > epoch.number:
             return
+
+        unreachable = []
         try:
-            silent = [
-                member
-                for i, member in enumerate(epoch.members)
-                if not (store.check([f"control/0/{i}"]) and is_alive(member.heartbeat(self.membership.rank)))
-            ]
+            for index, member in enumerate(epoch.members):
+                has_published_address = store.check([f"control/0/{index}"])
+                if not has_published_address or not is_alive(member.heartbeat(self.membership.rank)):
+                    unreachable.append(member)
         except RuntimeError as error:  # no member is to blame if the store fails
-            log.debug("epoch %d: the store does not tell which members are there: %s", epoch.number, error)
+            log.debug("failed to check which replicas reached membership epoch %d: %s", epoch.number, error)
             return
-        if all(member.life != self.membership.me.life for member in silent):
-            for member in silent or newcomers(epoch, self.met.epoch)[:1]:
-                self.membership.remove(member, "the others can not connect with it")
+        if any(member.life == self.membership.me.life for member in unreachable):
+            return
+
+        to_evict = unreachable or newcomers(epoch, self.met.epoch)[:1]
+        for member in to_evict:
+            self.membership.remove(member, "the other replicas cannot connect to it")
 
     def _try_again(self, epoch: Epoch, store: RunStore, error: RuntimeError, *, was_stopped: bool = False) -> None:
         """Ask for a new epoch, because this one could not be entered."""
@@ -440,10 +480,10 @@ class Connector:
             self._remove_unconnected(epoch, store)
         time.sleep(RETRY_S)
         if epoch.number == self.seen:
-            log.warning("the replicas can not connect (epoch %d): %s; they try again", epoch.number, error)
+            log.warning("the replicas failed to connect (membership epoch %d): %s; retrying", epoch.number, error)
             self.membership.renew(epoch.number)
 
 
 def _alone(me: EpochMember) -> ConnectedEpoch:
-    place = dist.HashStore()
-    return ConnectedEpoch(Epoch(number=0, members=(me,)), place, GlooGroup(place, 0, 1), (0,), takes_part=False)
+    store = dist.HashStore()
+    return ConnectedEpoch(Epoch(number=0, members=(me,)), store, GlooGroup(store, 0, 1), (0,), takes_part=False)

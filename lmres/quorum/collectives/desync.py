@@ -57,7 +57,7 @@ class SizeHistory:
         """Note the size of the next unit, and return whether it needs a barrier."""
         pair = (self._last, size)
         self._last = size
-        self._units = self._units + 1
+        self._units += 1
         is_new = pair not in self._pairs
         if is_new and len(self._pairs) < _MAX_PAIRS:
             self._pairs.add(pair)
@@ -72,10 +72,14 @@ class LanePosition(msgspec.Struct, frozen=True):
 
     def fits(self, other: LanePosition) -> bool:
         """Return whether one program can come to both positions."""
-        leads = {mine > theirs for mine, theirs in zip_longest(self.begun, other.begun, fillvalue=0) if mine != theirs}
-        if leads:
-            return len(leads) == 1
-        return len({self.waits_in, other.waits_in} - {""}) < 2
+        counts = list(zip_longest(self.begun, other.begun, fillvalue=0))
+        is_ahead = any(count > other_count for count, other_count in counts)
+        is_behind = any(count < other_count for count, other_count in counts)
+        if is_ahead or is_behind:
+            return not (is_ahead and is_behind)
+        if self.waits_in and other.waits_in:
+            return self.waits_in == other.waits_in
+        return True
 
 
 _DECODER = msgspec.json.Decoder(LanePosition)
@@ -83,17 +87,25 @@ _DECODER = msgspec.json.Decoder(LanePosition)
 
 def deviation(positions: Mapping[int, LanePosition], rank: int) -> str:
     """Return why this rank must end, or an empty string. ``positions``: those of its lane, by rank."""
-    usual, count = Counter(positions[each] for each in sorted(positions)).most_common(1)[0]
-    if positions[rank].fits(usual):
+    counts = Counter(positions[peer] for peer in sorted(positions))
+    expected, num_agreeing = counts.most_common(1)[0]
+    if positions[rank].fits(expected):
         return ""
-    others = rank_ranges(each for each, position in positions.items() if position == usual)
-    mine, theirs = (each.waits_in or "a collective of its replica" for each in (positions[rank], usual))
-    text = f"rank {rank} calls other collectives than the rest: it waits in {mine}, but rank {others} in {theirs}"
-    if mine.startswith(_GRADIENTS) != theirs.startswith(_GRADIENTS):
-        text += " (ranks with different numbers of batches need DDP's join())"
-    if 2 * count > len(positions):
-        return text
-    return f"{text}; {NO_MAJORITY}"
+
+    agreeing_ranks = rank_ranges(peer for peer, position in positions.items() if position == expected)
+    local_collective = "a collective within its replica"
+    actual_call = positions[rank].waits_in or local_collective
+    expected_call = expected.waits_in or local_collective
+    message = (
+        f"mismatched collectives: rank {rank} waits in {actual_call}, but rank {agreeing_ranks} in {expected_call}"
+    )
+    if actual_call.startswith(_GRADIENTS) != expected_call.startswith(_GRADIENTS):
+        message += " (ranks with different numbers of batches need DDP's join())"
+
+    has_majority = 2 * num_agreeing > len(positions)
+    if has_majority:
+        return message
+    return f"{message}; {NO_MAJORITY}"
 
 
 class DesyncWatch:
@@ -112,19 +124,22 @@ class DesyncWatch:
 
     def before_unit(self, group: GlooGroup, writes: list[torch.Tensor]) -> None:
         """Run a barrier if the next collective of the program has an unusual size. Raises GroupBroken."""
-        if self._sizes.setdefault(group, SizeHistory()).is_unusual(sum(tensor.numel() for tensor in writes)):
+        history = self._sizes.setdefault(group, SizeHistory())
+        num_elements = sum(tensor.numel() for tensor in writes)
+        if history.is_unusual(num_elements):
             group.run("barrier")
 
     def look(self) -> None:
         """Compare the positions if the wait for other replicas is long. Call it again and again during that wait."""
         replicas = self._replicas
         now_s = time.monotonic()
-        is_program = threading.current_thread() is threading.main_thread() or is_in_backward()
-        if not is_program or len(replicas.slots) < 2:
+        is_training_thread = threading.current_thread() is threading.main_thread() or is_in_backward()
+        if not is_training_thread or len(replicas.slots) < 2:
             return
-        place = replicas.epoch, [(units.begun, units.finished) for units in replicas.units]
-        if place != self._place:
-            self._place = place
+
+        progress = replicas.epoch, [(tracker.begun, tracker.finished) for tracker in replicas.units]
+        if progress != self._place:
+            self._place = progress
             self._due_s = now_s + TURN_S
             self._is_written = False
         elif now_s >= self._due_s:
@@ -135,30 +150,54 @@ class DesyncWatch:
     def _compare(self) -> None:
         replicas = self._replicas
         store = self._store
-        mine = self._position()
-        if mine.waits_in.startswith("monitored_barrier"):  # its timeout ends the wait, and the program may rely on that
-            return
-        size = replicas.ranks.size
-        lane = [slot * size + replicas.rank for slot in replicas.slots]
-        rank = replicas.slot * size + replicas.rank
-        keys = [f"{replicas.epoch}/position/{each}" for each in lane]
-        own = keys[lane.index(rank)]
-        following = keys[(lane.index(rank) + 1) % len(lane)]
+        position = self._position()
+        if position.waits_in.startswith("monitored_barrier"):
+            return  # its timeout ends the wait, and the program may rely on that
+
+        ranks_per_replica = replicas.ranks.size
+        lane_ranks = [slot * ranks_per_replica + replicas.rank for slot in replicas.slots]
+        rank = replicas.slot * ranks_per_replica + replicas.rank
+        keys = [f"{replicas.epoch}/position/{peer}" for peer in lane_ranks]
+        index = lane_ranks.index(rank)
         if not self._is_written:
-            store.set(own, msgspec.json.encode(mine))
+            store.set(keys[index], msgspec.json.encode(position))
             self._is_written = True
-        elif (found := store.find(following)) is not None and not mine.fits(_DECODER.decode(found)):
-            positions = dict(zip(lane, map(_DECODER.decode, store.multi_get(keys)), strict=True))
-            if why := deviation(positions, rank):
-                self._end(why)
+            return
+
+        successor_key = keys[(index + 1) % len(keys)]
+        successor_json = store.find(successor_key)
+        if successor_json is None or position.fits(_DECODER.decode(successor_json)):
+            return
+
+        positions = map(_DECODER.decode, store.multi_get(keys))
+        position_by_rank = dict(zip(lane_ranks, positions, strict=True))
+        reason = deviation(position_by_rank, rank)
+        if reason:
+            self._end(reason)
 
     def _position(self) -> LanePosition:
-        frames = (frame.f_code for frame, _ in traceback.walk_stack(None))
-        calls = (code.co_name for code in frames if code.co_filename == program_group.__file__)
-        name = next((call for call in calls if call in _COLLECTIVES), _GRADIENTS)
-        unfinished = [units for units in self._replicas.units if units.finished < units.begun]
-        shapes = [f"{str(t.dtype).removeprefix('torch.')}{list(t.shape)}" for u in unfinished for t in u.writes[:1]]
-        text = f"{name} ({', '.join(shapes)})" if shapes else name
-        if unfinished and unfinished[0].group > 0:
-            text += f" of process group {unfinished[0].group}"
-        return LanePosition(tuple(units.begun for units in self._replicas.units), text if unfinished else "")
+        unfinished = [tracker for tracker in self._replicas.units if tracker.finished < tracker.begun]
+        description = ""
+        if unfinished:
+            description = _current_collective()
+            shapes = [_describe_tensor(tensor) for tracker in unfinished for tensor in tracker.writes[:1]]
+            if shapes:
+                description += f" ({', '.join(shapes)})"
+            if unfinished[0].group > 0:
+                description += f" of process group {unfinished[0].group}"
+        return LanePosition(tuple(tracker.begun for tracker in self._replicas.units), description)
+
+
+def _current_collective() -> str:
+    """Return the name of the collective that this thread is in, judging by its call stack."""
+    for frame, _ in traceback.walk_stack(None):
+        code = frame.f_code
+        if code.co_filename == program_group.__file__ and code.co_name in _COLLECTIVES:
+            return code.co_name
+    return _GRADIENTS
+
+
+def _describe_tensor(tensor: torch.Tensor) -> str:
+    """Return the dtype and shape of a tensor, such as ``float32[2, 3]``."""
+    dtype = str(tensor.dtype).removeprefix("torch.")
+    return f"{dtype}{list(tensor.shape)}"

@@ -86,7 +86,9 @@ class HostCopy:
     def __init__(self, tensor: torch.Tensor, memory: torch.Tensor | None = None) -> None:
         self.memory = on_host_like(tensor) if memory is None else memory
         overwrite(self.memory, tensor, waits=False)
-        self._copied = torch.cuda.current_stream(tensor.device).record_event() if tensor.is_cuda else None
+        self._copied: torch.cuda.Event | None = None
+        if tensor.is_cuda:
+            self._copied = torch.cuda.current_stream(tensor.device).record_event()
 
     def values(self) -> torch.Tensor:
         """Wait for the copy, and return it."""
@@ -104,7 +106,8 @@ class HostCopy:
 def restorer(tensor: torch.Tensor) -> functools.partial[None]:
     """Return a function that gives a tensor its present values again. Until then only a ``DeviceGroup`` may write to
     it: that waits for the copy, and the program's stream does not."""
-    with behind(tensor.device) if tensor.is_cuda else contextlib.nullcontext():
+    stream_context = behind(tensor.device) if tensor.is_cuda else contextlib.nullcontext()
+    with stream_context:
         return functools.partial(HostCopy(tensor).restore, tensor)
 
 
@@ -134,20 +137,23 @@ class DeviceGroup(GlooGroup):
         self._deferring = threading.Lock()
 
     def start(self, collective: str, *args: object) -> dist.Work:
-        first: object = args
-        while isinstance(first, (list, tuple)) and first:
-            first = first[0]
-        if not (isinstance(first, torch.Tensor) and first.is_cuda):
+        first_leaf: object = args
+        while isinstance(first_leaf, (list, tuple)) and first_leaf:
+            first_leaf = first_leaf[0]
+        if not (isinstance(first_leaf, torch.Tensor) and first_leaf.is_cuda):
             if not self._deferred:
                 return super().start(collective, *args)
             launch = functools.partial(self._launch, collective, *args)
             return self._defer(DeferredCollective(launch, torch.device("cpu")))  # all members launch in the same order
-        with behind(first.device) as stream:
-            written = pytree.tree_map(on_host_like if collective == "allgather" else _copied, args[0])
-            others = pytree.tree_map_only(torch.Tensor, _copied, args[1:])
-            launch = functools.partial(self._launch, collective, written, *others)
-            results = list(zip(pytree.tree_leaves(args[0]), pytree.tree_leaves(written), strict=True))
-            return self._defer(DeferredCollective(launch, first.device, stream.record_event(), results))
+
+        outputs = args[0]
+        to_host = on_host_like if collective == "allgather" else _copied
+        with behind(first_leaf.device) as stream:
+            host_outputs = pytree.tree_map(to_host, outputs)
+            host_args = pytree.tree_map_only(torch.Tensor, _copied, args[1:])
+            launch = functools.partial(self._launch, collective, host_outputs, *host_args)
+            results = list(zip(pytree.tree_leaves(outputs), pytree.tree_leaves(host_outputs), strict=True))
+            return self._defer(DeferredCollective(launch, first_leaf.device, stream.record_event(), results))
 
     def wait(
         self, works: Sequence[dist.Work], limit: TimeLimit = NO_LIMIT, meanwhile: Callable[[], None] | None = None
@@ -165,7 +171,7 @@ class DeviceGroup(GlooGroup):
 
     def _defer(self, deferred: DeferredCollective) -> DeferredCollective:
         if self._cut.is_set():
-            raise GroupBroken("the group was cut")
+            raise GroupBroken("the process group was aborted")
         with self._deferring:
             self._deferred.append(deferred)
             if len(self._deferred) == 1:
@@ -175,24 +181,26 @@ class DeviceGroup(GlooGroup):
 
     def _launch_all(self) -> None:
         """Launch the deferred collectives in their order, until none is left."""
-        is_last = False
-        while not is_last:
-            first = self._deferred[0]
+        is_drained = False
+        while not is_drained:
+            deferred = self._deferred[0]
             try:
-                with aside(first.device):  # else NCCL would wait for the default stream
-                    while first.inputs is not None and not first.inputs.query() and not self._cut.wait(_POLL_S):
-                        pass
-                    assert first.launch is not None
-                    first.work = first.launch()
+                with aside(deferred.device):  # else NCCL would wait for the default stream
+                    while deferred.inputs is not None and not deferred.inputs.query():
+                        if self._cut.wait(_POLL_S):
+                            break
+                    assert deferred.launch is not None
+                    deferred.work = deferred.launch()
             except GroupBroken as error:
-                first.error = GroupBroken(str(error))  # its frames would keep the tensors
+                deferred.error = GroupBroken(str(error))  # its frames would keep the tensors
             except Exception as error:
-                first.error = error
-            first.launch = None  # it holds tensors
+                deferred.error = error
+            deferred.launch = None  # it holds tensors
+
             with self._deferring:
                 self._deferred.popleft()
-                is_last = not self._deferred
-            first.is_launched.set()
+                is_drained = not self._deferred
+            deferred.is_launched.set()
 
     def _wait(self, work: dist.Work, limit: TimeLimit, meanwhile: Callable[[], None] | None) -> None:
         if not isinstance(work, DeferredCollective):

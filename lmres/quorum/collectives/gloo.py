@@ -68,7 +68,9 @@ def set_wait_callback(callback: Callable[[], None]) -> None:
 def as_wait(wait: Callable[..., _T], *args: object) -> _T:
     """Call a function that waits for other ranks. The agent does not take that time for work of this one."""
     session = agent_link.current()
-    result: _T = wait(*args) if session is None or session.watch is None else session.watch.waiting(wait, args)
+    if session is None or session.watch is None:
+        return wait(*args)
+    result: _T = session.watch.waiting(wait, args)
     return result
 
 
@@ -80,7 +82,10 @@ class GroupBroken(Exception):
 def reducing(given: object = None) -> dist.AllreduceOptions:
     """Return the options of an all-reduce. ``given``: a ``ReduceOp``, torch's options with one, or None for a sum."""
     options = dist.AllreduceOptions()
-    options.reduceOp = dist.ReduceOp.SUM if given is None else getattr(given, "reduceOp", given)
+    if given is None:
+        options.reduceOp = dist.ReduceOp.SUM
+    else:
+        options.reduceOp = getattr(given, "reduceOp", given)
     return options
 
 
@@ -104,8 +109,9 @@ class _InThread:
         return self._over.is_set()
 
     def wait(self, timeout: timedelta | None = None) -> None:
-        if not self._over.wait(timeout.total_seconds() if timeout is not None else None):
-            raise RuntimeError("not over yet")
+        timeout_s = timeout.total_seconds() if timeout is not None else None
+        if not self._over.wait(timeout_s):
+            raise RuntimeError("the send or recv is still in progress")
         if self._error is not None:
             raise RuntimeError(self._error)
 
@@ -130,20 +136,22 @@ class GlooGroup:
         finally:
             del _connecting[thread]
         self._group.set_timeout(FOREVER)
+
         self._cut = threading.Event()
         self._is_being_cut = False
         self._is_left_behind = False
         self._told_s = time.monotonic()
         self._running: list[dist.Work] = []
         self._unconfirmed = NO_LIMIT
-        published = store.multi_get([f"0/{i}" for i in range(size)]) if size > 1 else []
-        self._connections = _connections({_address(each) for each in published})
-        self._inodes = {os.fstat(each.fileno()).st_ino for each in self._connections}
+
+        address_records = store.multi_get([f"0/{i}" for i in range(size)]) if size > 1 else []
+        self._connections = _connections({_address(record) for record in address_records})
+        self._inodes = {os.fstat(connection.fileno()).st_ino for connection in self._connections}
         self._closings = select.poll()
         self._polling = threading.Lock()
-        for each in self._connections:
-            each.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, round(_LINK_S * 1000))
-            self._closings.register(each, select.POLLRDHUP)
+        for connection in self._connections:
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, round(_LINK_S * 1000))
+            self._closings.register(connection, select.POLLRDHUP)
         if self.ends_with_member and len(self._connections) < size - 1:  # a member has left already
             self.cut()
 
@@ -157,9 +165,9 @@ class GlooGroup:
         """Let ``wait`` find a failed link, instead of the kernel. The kernel also ends the connection to a stopped
         process whose buffer is full. That does no harm only in a group that can be connected again."""
         self._unconfirmed = TimeLimit(_LINK_S)
-        for each in self._connections:
+        for connection in self._connections:
             with contextlib.suppress(OSError):  # the group is cut already
-                each.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 0)
+                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 0)
 
     def start(self, collective: str, *args: object) -> dist.Work:
         """Start a collective, such as ``allreduce``. Raises GroupBroken if the group can not start any more, and gloo's
@@ -174,14 +182,14 @@ class GlooGroup:
 
     def gather(self, row: Sequence[int], meanwhile: Callable[[], None] | None = None) -> list[list[int]]:
         """Return the rows of all members, which have the same length. Raises GroupBroken."""
-        mine = torch.tensor(row, dtype=torch.int64, device="cpu")  # the program may have made a GPU the default
-        rows = [torch.zeros_like(mine) for _ in range(self.size)]
-        self.wait([self.start("allgather", [rows], [mine])], meanwhile=meanwhile)
-        return [each.tolist() for each in rows]
+        local_row = torch.tensor(row, dtype=torch.int64, device="cpu")  # the program may have made a GPU the default
+        rows = [torch.zeros_like(local_row) for _ in range(self.size)]
+        self.wait([self.start("allgather", [rows], [local_row])], meanwhile=meanwhile)
+        return [gathered.tolist() for gathered in rows]
 
     def _launch(self, collective: str, *args: object) -> dist.Work:
         if self._cut.is_set():
-            raise GroupBroken("the group was cut")
+            raise GroupBroken("the process group was aborted")
         try:
             work = getattr(self._group, collective)(*args)
         except RuntimeError as error:
@@ -202,8 +210,8 @@ class GlooGroup:
         """End the group in which no collective runs. The members may finish theirs, unless that ends it anyway."""
         if self.ends_with_member or self._running:
             self.leave()
-        for each in self._connections:
-            each.close()
+        for connection in self._connections:
+            connection.close()
         self.free()
 
     def close(self) -> None:
@@ -223,28 +231,31 @@ class GlooGroup:
         Raises gloo's RuntimeError if gloo refuses a collective, for example because of a tensor's type: it would refuse
         it again. At the end of ``limit`` the group is cut. ``meanwhile`` is called again and again.
         """
-        problem: Exception | None = None
-        refusal: Exception | None = None
+        abort_error: Exception | None = None
+        usage_error: Exception | None = None
         self._told_s = time.monotonic()
         for work in list(works):
             try:
                 self._wait(work, limit, meanwhile)
             except RuntimeError as error:
                 if self.is_broken:
-                    problem = problem or error
+                    if abort_error is None:
+                        abort_error = error
                     self.cut()
-                else:
-                    refusal = refusal or error
+                elif usage_error is None:
+                    usage_error = error
+
         for work in list(works):
             with contextlib.suppress(ValueError):  # another thread has waited for it too
                 self._running.remove(work)
+
         try:
-            if refusal is not None:
-                raise refusal
-            if problem is not None:
-                raise GroupBroken(str(problem)) from problem
+            if usage_error is not None:
+                raise usage_error
+            if abort_error is not None:
+                raise GroupBroken(str(abort_error)) from abort_error
         finally:
-            del problem, refusal  # else a cycle keeps the frames of all callers, with their tensors
+            del abort_error, usage_error  # else a cycle keeps the frames of all callers, with their tensors
 
     def _wait(self, work: dist.Work, limit: TimeLimit, meanwhile: Callable[[], None] | None) -> None:
         as_wait(self._poll, work, limit, meanwhile)
@@ -258,21 +269,25 @@ class GlooGroup:
                 if work.is_completed():  # perhaps just after the time was over
                     break
                 self._while_waiting(limit, meanwhile)
-        resting = TimeLimit(_GIVE_UP_S)
+
+        idle_limit = TimeLimit(_GIVE_UP_S)
         while not work.is_completed():  # until gloo has closed the connections, and its threads have slept for a moment
-            before = _gloo_threads()
+            context_switches = _gloo_threads()
             time.sleep(_SETTLE_S)
-            is_open = any(inode in self._inodes for _, inode in _sockets())
-            if (not is_open and before is not None and before == _gloo_threads()) or resting.is_over():
+            has_open_socket = any(inode in self._inodes for _, inode in _sockets())
+            is_idle = not has_open_socket and context_switches is not None and context_switches == _gloo_threads()
+            if is_idle or idle_limit.is_over():
                 self._leave_behind()
-                raise RuntimeError("the group was cut")
+                raise RuntimeError("the process group was aborted")
         work.wait()
 
     def _while_waiting(self, limit: TimeLimit, meanwhile: Callable[[], None] | None) -> None:
         if self._unconfirmed is not NO_LIMIT and not any(map(_is_unconfirmed, self._connections)):
             self._unconfirmed.restart()
-        if (self.ends_with_member and self.is_broken) or limit.is_over() or self._unconfirmed.is_over():
+        has_lost_peer = self.ends_with_member and self.is_broken
+        if has_lost_peer or limit.is_over() or self._unconfirmed.is_over():
             self.cut()
+
         if on_wait is not None and time.monotonic() > self._told_s + _WAIT_S:
             self._told_s = time.monotonic()
             on_wait()
@@ -289,9 +304,9 @@ class GlooGroup:
         """End all collectives of this group on all its ranks. Any thread may call it, more than once."""
         if not self._cut.is_set():
             self._is_being_cut = True  # the next lines cause errors in other threads
-            for each in self._connections:
-                with each, contextlib.suppress(OSError):  # the other end was faster
-                    each.shutdown(socket.SHUT_RDWR)
+            for connection in self._connections:
+                with connection, contextlib.suppress(OSError):  # the other end was faster
+                    connection.shutdown(socket.SHUT_RDWR)
             self._cut.set()
 
 
@@ -299,7 +314,8 @@ def _create(store: dist.Store, rank: int, size: int, timeout: timedelta) -> dist
     if local_address is None or os.environ.get("GLOO_SOCKET_IFNAME"):
         return dist.ProcessGroupGloo(store, rank, size, timeout=timeout)
     options = dist.ProcessGroupGloo._Options()
-    options._timeout, options._devices = timeout, [dist.ProcessGroupGloo.create_device(hostname=local_address)]
+    options._timeout = timeout
+    options._devices = [dist.ProcessGroupGloo.create_device(hostname=local_address)]
     try:
         return dist.ProcessGroupGloo(store, rank, size, options)
     finally:
@@ -311,26 +327,36 @@ def stop_connecting(threads: Iterable[threading.Thread]) -> None:
     process must end then.
 
     gloo has no abort for that either, so the missing connections are made from here."""
-    for store, rank, size in filter(None, map(_connecting.get, threads)):
+    for thread in threads:
+        pending = _connecting.get(thread)
+        if pending is None:
+            continue
+        store, rank, size = pending
         with contextlib.suppress(RuntimeError, OSError):  # the store is lost, or the wait has just ended
             if not store.check([f"0/{i}" for i in range(size)]):
                 continue  # it ends when the store is closed
-            published = store.get(f"0/{rank}")
-            numbers = published[-_NUMBER_BYTES * size :]  # by which its connections with each rank are known
-            for other in (i for i in range(size) if i != rank):
-                with socket.create_connection(_address(published), _WAIT_S) as one:
-                    one.sendall(numbers[_NUMBER_BYTES * other : _NUMBER_BYTES * (other + 1)])
+            address_record = store.get(f"0/{rank}")
+            pair_ids = address_record[-_NUMBER_BYTES * size :]  # by which its connections with each rank are known
+            for peer in range(size):
+                if peer == rank:
+                    continue
+                offset = _NUMBER_BYTES * peer
+                with socket.create_connection(_address(address_record), _WAIT_S) as connection:
+                    connection.sendall(pair_ids[offset : offset + _NUMBER_BYTES])
 
 
 def _address(published: bytes) -> tuple[str, int]:
     """Return host and port from what gloo publishes for a rank: a host name and a ``sockaddr_storage``, each after its
     length."""
-    (length,) = struct.unpack_from("<Q", published)
-    at = length + 16
-    (family,), (port,) = struct.unpack_from("<H", published, at), struct.unpack_from(">H", published, at + 2)
+    (hostname_length,) = struct.unpack_from("<Q", published)
+    sockaddr = published[hostname_length + 16 :]  # after the host name and the two 8-byte lengths
+    (family,) = struct.unpack_from("<H", sockaddr)
+    (port,) = struct.unpack_from(">H", sockaddr, 2)
     if family == socket.AF_INET6:
-        return socket.inet_ntop(socket.AF_INET6, published[at + 8 : at + 24]), port
-    return socket.inet_ntop(socket.AF_INET, published[at + 4 : at + 8]), port
+        host = socket.inet_ntop(socket.AF_INET6, sockaddr[8:24])  # sin6_addr
+    else:
+        host = socket.inet_ntop(socket.AF_INET, sockaddr[4:8])  # sin_addr
+    return host, port
 
 
 def _is_unconfirmed(connection: socket.socket) -> bool:
@@ -345,39 +371,43 @@ def _is_unconfirmed(connection: socket.socket) -> bool:
 
 def _sockets() -> list[tuple[int, int]]:
     """Return the descriptors of this process that are sockets, with their inodes."""
-    found = []
+    sockets = []
     for entry in _DESCRIPTORS.iterdir():
         with contextlib.suppress(OSError):  # closed meanwhile
             kind, _, inode = str(entry.readlink()).partition(":")
             if kind == "socket":
-                found.append((int(entry.name), int(inode[1:-1])))
-    return found
+                sockets.append((int(entry.name), int(inode.strip("[]"))))
+    return sockets
 
 
 def _connections(ends: set[tuple[str, int]]) -> list[socket.socket]:
     """Return duplicates of the sockets that are connected from or to one of these addresses."""
-    found: list[socket.socket] = []
-    for fd, _ in _sockets() if ends else ():
-        copy = -1
+    if not ends:
+        return []
+
+    connections: list[socket.socket] = []
+    for fd, _ in _sockets():
+        duplicate_fd = None
         try:
-            copy = os.dup(fd)
-            one = socket.socket(fileno=copy)
+            duplicate_fd = os.dup(fd)
+            candidate = socket.socket(fileno=duplicate_fd)
         except OSError:  # closed meanwhile, and its number may be that of another file now
-            if copy >= 0:
-                os.close(copy)
+            if duplicate_fd is not None:
+                os.close(duplicate_fd)
             continue
+
         with contextlib.suppress(OSError):  # it is not connected
-            is_inet = one.family in (socket.AF_INET, socket.AF_INET6)
-            if is_inet and (one.getpeername()[:2] in ends or one.getsockname()[:2] in ends):
-                found.append(one)
+            is_inet = candidate.family in (socket.AF_INET, socket.AF_INET6)
+            if is_inet and (candidate.getpeername()[:2] in ends or candidate.getsockname()[:2] in ends):
+                connections.append(candidate)
                 continue
-        one.close()
-    return found
+        candidate.close()
+    return connections
 
 
 def _gloo_threads() -> dict[str, str] | None:
     """Return the context switches of gloo's working threads, or None if one of them is running."""
-    found = {}
+    switches_by_thread = {}
     for task in _TASKS.iterdir():
         try:
             if (task / "comm").read_text().strip() != "pt_gloo_runloop":
@@ -387,5 +417,5 @@ def _gloo_threads() -> dict[str, str] | None:
             continue
         if "State:\tS" not in status:
             return None
-        found[task.name] = status[status.index("voluntary_ctxt") :]
-    return found
+        switches_by_thread[task.name] = status[status.index("voluntary_ctxt") :]
+    return switches_by_thread

@@ -29,7 +29,7 @@ from lmres.adapters.runtime.device_waits import is_in_backward
 from lmres.quorum.collectives.device import restorer
 from lmres.quorum.collectives.gloo import GlooGroup
 from lmres.quorum.collectives.program_group import ProgramGroup
-from lmres.quorum.collectives.reductions import Reduction, Reductions, local_part
+from lmres.quorum.collectives.reductions import Reduction, Reductions, local_part, no_scaling
 from lmres.quorum.collectives.works import LaterWork
 
 _BROADCAST_BYTES = 1 << 24
@@ -46,7 +46,7 @@ class GradientGroup(ProgramGroup):
         self._reductions = Reductions(self.replicas, self.units, within=self._local)
         self._buckets = 0
         self._layout: list[list[torch.Tensor]] = []
-        self._first_backward = -1
+        self._first_backward: int | None = None
         self._elements = 0
         """The size of all buckets. 0 if ``_fill`` can not fill them: then each is a unit, and is copied first."""
         self._elements_left = 0
@@ -57,30 +57,32 @@ class GradientGroup(ProgramGroup):
         """Reduce the gradients of this module, which is complete now."""
         self.ddp = ddp
         self.keeps_own = self.replicas.rules.trains_alone
-        trained, are_sparse = ddp._build_params_for_reducer()
-        # A bucket must hold each gradient with the parameter's own type and strides.
-        are_plain = (torch.empty_like(p, device="meta").stride() == p.stride() and not p.is_complex() for p in trained)
-        if not any(are_sparse) and not ddp._delay_all_reduce_params and all(are_plain):
-            self._elements = sum(parameter.numel() for parameter in trained)
+        parameters, expect_sparse = ddp._build_params_for_reducer()
+        if any(expect_sparse) or ddp._delay_all_reduce_params:
+            return
+        if all(map(_has_bucket_layout, parameters)):
+            self._elements = sum(parameter.numel() for parameter in parameters)
 
     def allreduce(self, tensors: list[torch.Tensor], opts: dist.AllreduceOptions = None) -> Work:
-        is_ordinary = not self._elements or self.ddp._comm_hooks or self.replicas.rules.trains_alone
+        is_unit_per_bucket = not self._elements or self.ddp._comm_hooks or self.replicas.rules.trains_alone
         # Once ``join()`` has been used, a rank without data answers each bucket by itself.
-        if not is_in_backward() or is_ordinary or self.ddp._join_config.enable:
+        if not is_in_backward() or is_unit_per_bucket or self.ddp._join_config.enable:
             return super().allreduce(tensors, opts)
-        if self.ddp.static_graph and self._first_backward < 0:
+        if self.ddp.static_graph and self._first_backward is None:
             self._first_backward = torch._C._current_graph_task_id()
         if self._first_backward == torch._C._current_graph_task_id():  # there the reducer waits for each bucket at once
             return super().allreduce(tensors, opts)
-        if not self._reductions:
+
+        is_first_bucket = not self._reductions
+        if is_first_bucket:
             self._buckets = 0
             self._layout = []
             self._elements_left = self._elements
+
         (tensor,) = tensors
         if tensor.is_floating_point():
-            is_view = self.ddp.gradient_as_bucket_view
-            scale = self._missing
-            if is_view:
+            scale: Callable[[int], float] = self._missing
+            if self.ddp.gradient_as_bucket_view:
                 restore = restorer(tensor)
             else:
                 restore = functools.partial(self._fill, tensor, self._buckets)
@@ -90,10 +92,11 @@ class GradientGroup(ProgramGroup):
                 torch.autograd.Variable._execution_engine.queue_callback(self._reductions.finish)
         else:  # the map of used parameters
             restore = restorer(tensor)
-            scale = lambda living: 1.0
-        answer = LaterWork(tensors)
+            scale = no_scaling
+
+        work = LaterWork(tensors)
         return self._reductions.start(
-            Reduction(tensor=tensor, options=opts, restore=restore, scale=scale, answer=answer, value=tensors)
+            Reduction(tensor=tensor, options=opts, restore=restore, scale=scale, answer=work, value=tensors)
         )
 
     def keep_weight(self) -> None:
@@ -113,15 +116,17 @@ class GradientGroup(ProgramGroup):
     def _fill(self, flat: torch.Tensor, index: int) -> None:
         """Fill a bucket as the reducer did."""
         if not self._layout:
-            with _WithoutZeros() if flat.is_cuda else contextlib.nullcontext():
+            dispatch_mode = _WithoutZeros() if flat.is_cuda else contextlib.nullcontext()
+            with dispatch_mode:
                 self._layout = [bucket.parameters() for bucket in self.ddp.reducer._get_zeros_like_grad_buckets()]
+
         offset = 0
         for parameter in self._layout[index]:
-            part = flat.as_strided(parameter.shape, parameter.stride(), offset)
+            bucket_view = flat.as_strided(parameter.shape, parameter.stride(), offset)
             if parameter.grad is None:
-                part.zero_()
+                bucket_view.zero_()
             else:
-                torch.mul(parameter.grad, 1.0 / self.size(), out=part)
+                torch.mul(parameter.grad, 1.0 / self.size(), out=bucket_view)
             offset += parameter.numel()
 
 
@@ -138,6 +143,12 @@ class _WithoutZeros(TorchDispatchMode):  # type: ignore[misc]
         if function is torch.ops.aten.zeros_like.default:
             return args[0]
         return function(*args, **(kwargs or {}))
+
+
+def _has_bucket_layout(parameter: torch.Tensor) -> bool:
+    """Return whether a DDP bucket holds this parameter's gradient with the parameter's own dtype and strides."""
+    is_dense = torch.empty_like(parameter, device="meta").stride() == parameter.stride()
+    return is_dense and not parameter.is_complex()
 
 
 def make_refillable(module: torch.nn.Module, settings: dict[str, object]) -> None:
@@ -167,10 +178,15 @@ def equalize_copies(tensors: Iterable[torch.Tensor]) -> None:
     for tensor in tensors:
         if hasattr(tensor, "device_mesh"):
             by_layout[tensor.device_mesh, tensor.placements].append(tensor)
-    for (mesh, placements), alike in by_layout.items():
-        replicating = (at for at, each in enumerate(placements) if each.is_replicate() and mesh.size(at) > 1)
-        for group in map(mesh.get_group, replicating):
-            if not isinstance(group, ProgramGroup):
-                devices = {device.type for device in group._device_types}  # NCCL cannot send what is on the host
-                sent = [each for each in map(local_part, alike) if each.numel() and each.device.type in devices]
-                dist._broadcast_coalesced(group, sent, _BROADCAST_BYTES, 0)
+
+    for (mesh, placements), dtensors in by_layout.items():
+        for mesh_dim, placement in enumerate(placements):
+            if not placement.is_replicate() or mesh.size(mesh_dim) <= 1:
+                continue
+            group = mesh.get_group(mesh_dim)
+            if isinstance(group, ProgramGroup):
+                continue
+            device_types = {device.type for device in group._device_types}  # NCCL cannot send what is on the host
+            shards = map(local_part, dtensors)
+            sendable = [shard for shard in shards if shard.numel() and shard.device.type in device_types]
+            dist._broadcast_coalesced(group, sendable, _BROADCAST_BYTES, 0)

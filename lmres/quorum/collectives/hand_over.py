@@ -72,7 +72,8 @@ class HandOver:
         self._connector = connector
         self._membership = connector.membership
         self._threads = connector.threads
-        self._least_s = self._limit_s = connector.rules.state_s
+        self._least_s = connector.rules.state_s
+        self._limit_s = connector.rules.state_s
         self._holders: set[str] = set()
         """The other incarnations that have the state, in the present meeting."""
 
@@ -89,17 +90,20 @@ class HandOver:
         ``request``. ``units``: those of this process, by the number of their group. Raises GroupBroken."""
         rank = now.control.rank
         self._limit_s = sender_patience_s(progress, self._least_s)
-        self._holders = {now.epoch.members[i].life for i in set(agreed.present) - {*agreed.receivers, rank}}
+        other_holders = set(agreed.present) - {*agreed.receivers, rank}
+        self._holders = {now.epoch.members[index].life for index in other_holders}
+
         self._connector.deadline.spare(True)
         try:
-            for order in agreed.hand_overs:
-                if order.sender == rank:
-                    for receiver in order.receivers:
+            for transfer in agreed.hand_overs:
+                if transfer.sender == rank:
+                    for receiver in transfer.receivers:
                         with self._serving(now, receiver):
-                            transport.send(now.control, receiver, units[order.group].result(), self.secret)
-                elif rank in order.receivers:
-                    units[order.group].take(transport.receive(now.control, order.sender, self.secret))
+                            transport.send(now.control, receiver, units[transfer.group].result(), self.secret)
+                elif rank in transfer.receivers:
+                    units[transfer.group].take(transport.receive(now.control, transfer.sender, self.secret))
             now.settle(agreed.present)
+
             if rank == agreed.sender:
                 self._give(now, agreed, program, request)
             if request is not None and rank in (*agreed.receivers, *agreed.far):
@@ -112,12 +116,14 @@ class HandOver:
         assert agreed.sender is not None
         control = now.control
         deadline = self._connector.deadline
-        what = "" if control.rank in agreed.far else "the state"
+        log_label = "" if control.rank in agreed.far else "the state"
         self.patience_s = 2 * self._limit_s
+
         # The program's own timeout may end the wait for the sender, but not a transfer to another newcomer.
-        deadline.spare(control.rank != (*agreed.receivers, *agreed.far)[0])
+        first_receiver = (*agreed.receivers, *agreed.far)[0]
+        deadline.spare(control.rank != first_receiver)
         received: object = transport.receive(
-            control, agreed.sender, self.secret, request.memory, what=what, on_begin=lambda: deadline.spare(True)
+            control, agreed.sender, self.secret, request.memory, what=log_label, on_begin=lambda: deadline.spare(True)
         )
         if carrier is not None:
             received = carrier.fetch(now, agreed.sender, received)
@@ -127,19 +133,24 @@ class HandOver:
     def _give(self, now: ConnectedEpoch, agreed: Agreement, program: ReplicatedProgram, own: Entering | None) -> None:
         """Send the newcomers what they need, the complete states first."""
         control = now.control
-        stored = own.stored if own is not None else None
-        for i in (*agreed.receivers, *agreed.far):
-            with self._serving(now, i):
-                began_s = time.monotonic()
+        load_snapshot = own.stored if own is not None else None
+        for receiver in (*agreed.receivers, *agreed.far):
+            with self._serving(now, receiver):
+                start_s = time.monotonic()
                 with self.or_leaving(now, "state_dict") as limit:
-                    state = stored() if stored else program.state(is_far=i in agreed.far)
-                    state = transport.pack(state) if program.carrier is None else state
-                took_s = time.monotonic() - began_s - limit.missed_s()
+                    if load_snapshot is not None:
+                        state = load_snapshot()
+                    else:
+                        state = program.state(is_far=receiver in agreed.far)
+                    if program.carrier is None:
+                        state = transport.pack(state)
+                elapsed_s = time.monotonic() - start_s - limit.missed_s()
+
                 if program.carrier is None:
-                    transport.send(control, i, state, self.secret)
+                    transport.send(control, receiver, state, self.secret)
                 else:
-                    program.carrier.send(now, i, state)
-                self.patience_s = 2 * took_s
+                    program.carrier.send(now, receiver, state)
+                self.patience_s = 2 * elapsed_s
                 del state  # before the next one is made
 
     @contextlib.contextmanager
@@ -147,24 +158,24 @@ class HandOver:
         """Let the others go on without this member if the block, which calls the program, does not end in time.
         ``more_s``: for a transfer, as long as no member has left the meeting."""
         limit = TimeLimit(self._limit_s + more_s)
-        after_cut = TimeLimit(self._limit_s)
-        has_ended = threading.Event()
+        limit_after_abort = TimeLimit(self._limit_s)
+        returned = threading.Event()
 
-        def watch() -> None:
-            while not has_ended.wait(TURN_S) and not self._threads.leaving.is_set():
+        def watchdog() -> None:
+            while not returned.wait(TURN_S) and not self._threads.leaving.is_set():
                 if not now.control.is_broken:
-                    after_cut.restart()
-                is_late = limit.is_over() or after_cut.is_over()
-                if is_late and is_replaceable(self._holders, self._connector.newest.epoch):
-                    why = f"its {what} has not returned within {self._limit_s:.0f} s"
-                    self._membership.remove(now.epoch.members[now.control.rank], why)
+                    limit_after_abort.restart()
+                has_timed_out = limit.is_over() or limit_after_abort.is_over()
+                if has_timed_out and is_replaceable(self._holders, self._connector.newest.epoch):
+                    reason = f"its {what} call did not return within {self._limit_s:.0f} s"
+                    self._membership.remove(now.epoch.members[now.control.rank], reason)
                     return
 
-        self._threads.start(watch, "lmres-hand-over")
+        self._threads.start(watchdog, "lmres-hand-over")
         try:
             yield limit
         finally:
-            has_ended.set()
+            returned.set()
 
     @contextlib.contextmanager
     def _serving(self, now: ConnectedEpoch, receiver: int) -> Iterator[None]:
@@ -174,5 +185,5 @@ class HandOver:
         except Exception as error:  # for example, the program has something that can not be pickled
             if isinstance(error, GroupBroken) and not isinstance(error, transport.TooSlow):
                 raise  # a member has died
-            self._membership.remove(now.epoch.members[receiver], f"it can not get what it needs: {error!r}")
+            self._membership.remove(now.epoch.members[receiver], f"failed to send it its recovery data: {error!r}")
             raise GroupBroken(str(error)) from error

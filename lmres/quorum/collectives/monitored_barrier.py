@@ -19,6 +19,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
+from typing import Literal
 
 import torch.distributed as dist
 import xxhash
@@ -67,22 +68,29 @@ class _Arrivals:
     def _timed_out(self) -> str:
         return f"{self.membership} timed out"
 
-    def poll(self, *, gives_up: bool) -> bool | None:
-        """Return True if all ranks have arrived, False after a timeout, and None while that is undecided.
+    def poll(self, *, gives_up: bool) -> Literal["passed", "timed_out", "pending"]:
+        """Report this rank's arrival, and return the status of the barrier.
 
         The result is written with a compare-and-set, so all ranks see the same one.
         """
-        passed = f"{self.membership} {self.number}"
+        passed_value = f"{self.membership} {self.number}"
         if self.own_rank == self.ranks[0]:
-            self.missing = [rank for rank in self.missing if self._read(str(rank)) != passed]
+            self.missing = [rank for rank in self.missing if self._read(str(rank)) != passed_value]
         elif not self._has_reported:
-            self.store.set(f"{self.prefix}{self.own_rank}", passed)
+            self.store.set(f"{self.prefix}{self.own_rank}", passed_value)
             self._has_reported = True
+
         result = self._read(_RESULT)
-        if result not in (passed, self._timed_out) and (gives_up or not self.missing):
-            wanted = self._timed_out if self.missing else passed
-            result = self.store.compare_set(self.prefix + _RESULT, result, wanted).decode()
-        return {passed: True, self._timed_out: False}.get(result)
+        is_decided = result in (passed_value, self._timed_out)
+        if not is_decided and (gives_up or not self.missing):
+            proposal = self._timed_out if self.missing else passed_value
+            result = self.store.compare_set(self.prefix + _RESULT, result, proposal).decode()
+
+        if result == passed_value:
+            return "passed"
+        if result == self._timed_out:
+            return "timed_out"
+        return "pending"
 
     def has_timed_out(self) -> bool:
         return self._read(_RESULT) == self._timed_out
@@ -128,8 +136,8 @@ class BarrierMonitor:
         self._replica_prefix: str | None = None
         if ranks_per_replica > 1 and store is not None:
             prefix = f"{replicas.membership.me.life}/monitored/"
-            use = store.add(f"{prefix}uses/{rank}", 1)  # torch reuses the names of destroyed groups
-            self._replica_prefix = f"{prefix}{use}/"
+            use_count = store.add(f"{prefix}uses/{rank}", 1)  # torch reuses the names of destroyed groups
+            self._replica_prefix = f"{prefix}{use_count}/"
 
     def begin(self, timeout: timedelta | None, *, wait_all_ranks: bool) -> None:
         """Start the next barrier, with the arguments of ``torch.distributed.monitored_barrier``."""
@@ -149,7 +157,7 @@ class BarrierMonitor:
         """Wait for the other replicas, inside the barrier's unit. Raises BarrierTimeout and GroupBroken."""
         arrivals = self._in_lane()
         if arrivals is not None and not as_wait(self._wait, arrivals, self._in_replica()):
-            raise GroupBroken("the epoch has ended during a monitored barrier")
+            raise GroupBroken("the quorum changed during a monitored barrier")
 
     def error(self, missing: Sequence[int] = ()) -> BarrierTimeout:
         """Return the error for the program. It begins like that of gloo, since programs search it for these words."""
@@ -158,59 +166,63 @@ class BarrierMonitor:
                 f"Rank {self._rank} successfully reached monitoredBarrier, but a rank of the group was too late"
             )
         if self._names_all_ranks:
-            late = f"Ranks {', '.join(map(str, missing))}"
+            late_ranks = f"Ranks {', '.join(map(str, missing))}"
         else:
-            late = f"Rank {missing[0]}"
+            late_ranks = f"Rank {missing[0]}"
         timeout_ms = self._timeout // timedelta(milliseconds=1)
-        return BarrierTimeout(f"[Rank {self._rank}]: {late} failed to pass monitoredBarrier in {timeout_ms} ms")
+        return BarrierTimeout(f"[Rank {self._rank}]: {late_ranks} failed to pass monitoredBarrier in {timeout_ms} ms")
 
     def _in_replica(self) -> _Arrivals | None:
         if self._replica_prefix is None:
             return None
-        first = self._rank - self._rank % self._ranks_per_replica
-        ranks = range(first, first + self._ranks_per_replica)
+        first_rank = self._rank - self._rank % self._ranks_per_replica
+        ranks = range(first_rank, first_rank + self._ranks_per_replica)
         return _Arrivals(self._store, self._replica_prefix, self._calls, ranks, self._rank)
 
     def _in_lane(self) -> _Arrivals | None:
         replicas = self._replicas
-        now = replicas.connector.now
-        if len(now.slots) < 2:
+        active_epoch = replicas.connector.now
+        if len(active_epoch.slots) < 2:
             return None
-        place = self._rank % self._ranks_per_replica
-        ranks = [slot * self._ranks_per_replica + place for slot in sorted(now.slots)]
+        rank_in_replica = self._rank % self._ranks_per_replica
+        ranks = [slot * self._ranks_per_replica + rank_in_replica for slot in sorted(active_epoch.slots)]
         prefix = f"monitored/{replicas.rank}/{self._units.group}/"
-        membership = xxhash.xxh3_64_hexdigest(" ".join(now.lives).encode())
-        return _Arrivals(replicas.barrier_store(), prefix, self._units.begun, ranks, self._rank, membership)
+        membership_hash = xxhash.xxh3_64_hexdigest(" ".join(active_epoch.lives).encode())
+        return _Arrivals(replicas.barrier_store(), prefix, self._units.begun, ranks, self._rank, membership_hash)
 
     def _wait(self, arrivals: _Arrivals, other_level: _Arrivals | None) -> bool:
         """Return True when all ranks have arrived, and False if the epoch ends before. Raises BarrierTimeout."""
         connector = self._replicas.connector
-        now = connector.now
-        is_first_rank = self._rank == min(now.slots, default=0) * self._ranks_per_replica
-        limit_s = (self._timeout if is_first_rank else self._group_timeout).total_seconds()
+        epoch = connector.now
+        is_first_rank = self._rank == min(epoch.slots, default=0) * self._ranks_per_replica
+        timeout = self._timeout if is_first_rank else self._group_timeout
+        limit_s = timeout.total_seconds()
         if self._replicas.may_be_healing:
             limit_s += HEALING_S
-        limit = self._limits.setdefault((arrivals.prefix, *now.lives), TimeLimit(limit_s))
-        pause_s = _FIRST_POLL_S
+        limit = self._limits.setdefault((arrivals.prefix, *epoch.lives), TimeLimit(limit_s))
+
+        poll_interval_s = _FIRST_POLL_S
         while True:
-            has_epoch_ended = connector.now is not now or (not self._replicas.is_new and connector.is_over(now))
+            has_epoch_ended = connector.now is not epoch or (not self._replicas.is_new and connector.is_over(epoch))
             is_overdue = limit.is_over() and not has_epoch_ended
             try:
-                gives_up = is_overdue or (other_level is not None and other_level.has_timed_out())
-                has_passed = arrivals.poll(gives_up=gives_up)
+                give_up = is_overdue or (other_level is not None and other_level.has_timed_out())
+                status = arrivals.poll(gives_up=give_up)
             except RuntimeError:  # no rank can report while the store is down; the agents handle a lost store
-                has_passed = None
+                status = "pending"
                 limit.restart()
-            if has_passed:
+
+            if status == "passed":
                 return True
-            if has_passed is not None:
+            if status == "timed_out":
                 if other_level is not None:
                     with contextlib.suppress(RuntimeError):  # those ranks have timeouts of their own
                         other_level.publish_timeout()
                 raise self.error(arrivals.missing if is_first_rank else ())
             if has_epoch_ended:
                 return False
+
             if gloo.on_wait is not None:
                 gloo.on_wait()
-            time.sleep(pause_s)
-            pause_s = min(1.5 * pause_s, _LONGEST_POLL_S)
+            time.sleep(poll_interval_s)
+            poll_interval_s = min(1.5 * poll_interval_s, _LONGEST_POLL_S)

@@ -36,7 +36,8 @@ log = logging.getLogger("lmres")
 START_S = 120.0
 """How long NCCL may take to create a communicator."""
 ABORT_S = 60.0
-STUCK_S, STUCK_BYTES_PER_S = 60.0, 1e7
+STUCK_S = 60.0
+STUCK_BYTES_PER_S = 1e7
 """A kernel that all members have launched is stuck after ``STUCK_S`` more than a very slow network needs for it."""
 _LAUNCH_S = 1.0
 _TURN_S = 0.1
@@ -57,17 +58,17 @@ def _only_reporting() -> Iterator[None]:
     """Let torch's watchdog only report the errors of a group that is created now, and neither sleep nor end the
     process."""
     names = [f"TORCH_NCCL_{name}" for name in _WATCHDOG]
-    before = {name: os.environ[name] for name in names if name in os.environ}
+    saved_env = {name: os.environ[name] for name in names if name in os.environ}
     os.environ.update(dict.fromkeys(names, "0"))
-    level = dist.get_debug_level()
+    saved_debug_level = dist.get_debug_level()
     dist.set_debug_level(dist.DebugLevel.OFF)
     try:
         yield
     finally:
-        dist.set_debug_level(level)
+        dist.set_debug_level(saved_debug_level)
         for name in names:
             del os.environ[name]
-        os.environ.update(before)
+        os.environ.update(saved_env)
 
 
 class Communicator:
@@ -91,8 +92,8 @@ class Communicator:
             work = self._group.allreduce([tensor], reducing(operation))
             with torch.cuda.stream(self._stream):  # the program's stream must not wait, because it still computes
                 work.wait()
-        has_ended: Callable[[], bool] = self._stream.record_event().query
-        return has_ended
+        is_completed: Callable[[], bool] = self._stream.record_event().query
+        return is_completed
 
     def has_failed(self) -> bool:
         return bool(self._group.get_error().name != "SUCCESS")
@@ -149,22 +150,23 @@ class NcclGroup(DeviceGroup):
         """A barrier that ends when all members have launched the kernels of the present ``wait``."""
 
     def start(self, collective: str, *args: Any) -> dist.Work:
+        communicator = None
         if collective == "allreduce":
-            communicator = self._communicator_for(args[0])
-        else:
-            communicator = None
+            communicator = self._communicator_for(tensors=args[0])
         if communicator is None:
             return super().start(collective, *args)
+
         (tensor,), options = args
         if tensor.is_cuda:
             with behind(tensor.device) as stream:
-                computed = stream.record_event()
-            while not computed.query() and not self._cut.wait(_POLL_S):
+                input_ready = stream.record_event()
+            while not input_ready.query() and not self._cut.wait(_POLL_S):
                 self._told_s = time.monotonic()  # the own GPU is late, so this is no wait for other replicas
                 self._while_waiting(NO_LIMIT, None)
+
         with aside(tensor.device), self._launching:  # else NCCL would wait for what other threads add to the stream
             if self._cut.is_set():
-                raise GroupBroken("the group was cut")
+                raise GroupBroken("the process group was aborted")
             try:
                 work = _Kernel(communicator.all_reduce(tensor, options.reduceOp), tensor.nbytes)
             except dist.DistBackendError as error:
@@ -177,11 +179,13 @@ class NcclGroup(DeviceGroup):
     def wait(
         self, works: Sequence[dist.Work], limit: TimeLimit = NO_LIMIT, meanwhile: Callable[[], None] | None = None
     ) -> None:
-        others = [kernel for kernel in self._kernels if kernel not in works]
-        if len(others) == len(self._kernels):
+        remaining_kernels = [kernel for kernel in self._kernels if kernel not in works]
+        includes_kernels = len(remaining_kernels) != len(self._kernels)
+        if not includes_kernels:
             super().wait(works, limit, meanwhile)
             return
-        self._kernels = others
+
+        self._kernels = remaining_kernels
         try:
             self._all_launched = self.start("barrier")
         except GroupBroken:
@@ -197,21 +201,25 @@ class NcclGroup(DeviceGroup):
         if not isinstance(work, _Kernel):
             super()._poll(work, limit, meanwhile)
             return
-        allowed_s = STUCK_S + work.nbytes / STUCK_BYTES_PER_S
-        stuck = TimeLimit(allowed_s)
+
+        timeout_s = STUCK_S + work.nbytes / STUCK_BYTES_PER_S
+        kernel_limit = TimeLimit(timeout_s)
         while not work.has_ended() and not self._cut.wait(_POLL_S):
             if not self._all_launched.is_completed():
-                stuck.restart()
-            elif stuck.is_over():
-                log.warning("an all-reduce of NCCL has not ended within %.0f s, so the replicas repeat it", allowed_s)
+                kernel_limit.restart()
+            elif kernel_limit.is_over():
+                log.warning("an NCCL all-reduce between replicas did not finish within %.0f s; retrying it", timeout_s)
                 self.cut()
             if self._communicator is None or self._communicator.has_failed():
                 self.cut()
             self._while_waiting(limit, meanwhile)
-        aborting = TimeLimit(ABORT_S)
+
+        abort_limit = TimeLimit(ABORT_S)
         while not work.has_ended():  # it could overwrite the tensor after that is filled again
-            if aborting.is_over():
-                raise LmresError(f"NCCL still runs {ABORT_S:g} s after its abort. Check the GPU {self._device}")
+            if abort_limit.is_over():
+                raise LmresError(
+                    f"an NCCL kernel is still running {ABORT_S:g} s after it was aborted. Check the GPU {self._device}"
+                )
             time.sleep(_POLL_S)
 
     def _communicator_for(self, tensors: list[torch.Tensor]) -> Communicator | None:
@@ -229,19 +237,23 @@ class NcclGroup(DeviceGroup):
         """Return a connected communicator, None if a member can not create one. Raises GroupBroken."""
         if not self._is_true_for_all(self._use.is_possible):
             return None
-        first: list[Callable[[], bool]] = []
+
+        is_connected: Callable[[], bool] | None = None
         errors: list[Exception] = []
 
-        def serve(communicator: Communicator) -> None:
+        def run_communicator(communicator: Communicator) -> None:
             """Connect, which waits if a member dies. Abort here too: one abort may wait for that of another group."""
+            nonlocal is_connected
             try:
                 with aside(device):
-                    first.append(communicator.all_reduce(torch.zeros(1, device=device), dist.ReduceOp.SUM))
+                    is_connected = communicator.all_reduce(torch.zeros(1, device=device), dist.ReduceOp.SUM)
             except Exception as error:
                 errors.append(error)
+
             while not self._cut.wait(_TURN_S):
                 if self._launching.locked() and self.is_broken:  # a launch may connect, and wait for the dead member
                     self.cut()
+
             if self._launching.acquire(timeout=_LAUNCH_S):  # a launch that is stuck needs the abort
                 self._launching.release()
             with aside(device):
@@ -249,23 +261,31 @@ class NcclGroup(DeviceGroup):
 
         try:
             communicator = Communicator(self._store, self.rank, self.size, device)
-            self._in_thread(lambda: serve(communicator), "lmres-nccl")
+            self._in_thread(lambda: run_communicator(communicator), "lmres-nccl")
         except (AttributeError, RuntimeError, ValueError) as error:  # AttributeError: this torch has no NCCL
             errors.append(error)
-        starting = TimeLimit(START_S)
-        while not errors and not (first and first[0]()) and not self._cut.wait(_POLL_S):
+
+        init_limit = TimeLimit(START_S)
+        while not errors:
+            if is_connected is not None and is_connected():
+                break
+            if self._cut.wait(_POLL_S):
+                break
             self._while_waiting(NO_LIMIT, None)
-            if starting.is_over():
+            if init_limit.is_over():
                 errors.append(TimeoutError(f"no connection within {START_S:g} s"))
         if self._is_true_for_all(not errors):
             return communicator
+
+        reason = str(errors[0]) if errors else "it failed on another replica"  # the error would keep the group alive
         log.warning(
-            "NCCL does not start between the replicas (%s). They use gloo, which is slower; NCCL_DEBUG=WARN shows more",
-            str(errors[0]) if errors else "it has failed on another one",  # the error would keep the group alive
+            "failed to initialize NCCL between the replicas (%s); falling back to gloo, which is slower. Set"
+            " NCCL_DEBUG=WARN for details",
+            reason,
         )
         self._use.is_possible = False
         self.cut()  # the first kernel of a member may still run
-        raise GroupBroken("NCCL does not start")
+        raise GroupBroken("failed to initialize NCCL")
 
     def _is_true_for_all(self, is_true: bool) -> bool:
         vote = torch.tensor(int(is_true), device="cpu")

@@ -54,7 +54,8 @@ _CONNECT_S = 5 * dist.default_pg_timeout.total_seconds()
 
 Tensors = list[torch.Tensor]
 BeforeUnit = Callable[[GlooGroup, Tensors], None]
-PIECE_BYTES = MAX_TENSOR_BYTES = 1 << 18
+PIECE_BYTES = 1 << 18
+MAX_TENSOR_BYTES = 1 << 18
 """Larger tensors, such as the model's first parameters, are not needed: they are replaced by the others' state."""
 MAX_OBJECT_BYTES = 1 << 24
 """For pickled objects, such as a list of files. torch sends them as bytes."""
@@ -82,14 +83,17 @@ class FirstResults:
         """Fill the tensors with the result that the others got. Return False if it is not known."""
         if not self._is_new or not _is_needed(tensors):
             return False
+
         size = sum(tensor.nbytes for tensor in tensors)
-        pieces = [f"{self._folder}/{group}/{unit}/{at}" for at in range(0, size, PIECE_BYTES)]
-        if not self._store.check(pieces[-1:]):
+        chunk_keys = [f"{self._folder}/{group}/{unit}/{offset}" for offset in range(0, size, PIECE_BYTES)]
+        if not self._store.check(chunk_keys[-1:]):
             return False
-        data = torch.frombuffer(bytearray().join(self._store.multi_get(pieces)), dtype=torch.uint8)
+        data = torch.frombuffer(bytearray().join(self._store.multi_get(chunk_keys)), dtype=torch.uint8)
         if len(data) != size:  # the program does something else than before
             return False
-        for tensor, part in zip(tensors, data.split([tensor.nbytes for tensor in tensors]), strict=True):
+
+        parts = data.split([tensor.nbytes for tensor in tensors])
+        for tensor, part in zip(tensors, parts, strict=True):
             if tensor.nbytes:
                 overwrite(tensor, part.clone().view(tensor.dtype).view(tensor.shape))
         return True
@@ -97,19 +101,19 @@ class FirstResults:
     def note(self, group: int, unit: int, tensors: Sequence[torch.Tensor]) -> None:
         if self._writes and _is_needed(tensors):
             data = as_bytes(torch.cat([bytes_of(tensor.detach()).cpu() for tensor in tensors if tensor.nbytes]))
-            for at in range(0, len(data), PIECE_BYTES):
-                self._store.set(f"{self._folder}/{group}/{unit}/{at}", data[at : at + PIECE_BYTES])
+            for offset in range(0, len(data), PIECE_BYTES):
+                self._store.set(f"{self._folder}/{group}/{unit}/{offset}", data[offset : offset + PIECE_BYTES])
 
 
 def _is_needed(tensors: Sequence[torch.Tensor]) -> bool:
     if any(tensor.is_sparse for tensor in tensors):
         return False
     if all(tensor.dtype == torch.uint8 for tensor in tensors):
-        most = MAX_OBJECT_BYTES
+        max_bytes = MAX_OBJECT_BYTES
     else:
-        most = MAX_TENSOR_BYTES
+        max_bytes = MAX_TENSOR_BYTES
     size: int = sum(tensor.nbytes for tensor in tensors)
-    return 0 < size <= most
+    return 0 < size <= max_bytes
 
 
 class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
@@ -153,9 +157,13 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         self._monitor = BarrierMonitor(
             self.replicas, self.units, store, rank=rank, ranks_per_replica=self._ranks, group_timeout=timeout
         )
+
         # torch asks which backend serves a device. No collective reaches this one.
         placeholder = dist.ProcessGroupGloo(dist.HashStore(), 0, 1, timeout=timedelta(days=1))
-        for device in ("cpu", "cuda") if torch.cuda.is_available() else ("cpu",):
+        device_types = ["cpu"]
+        if torch.cuda.is_available():
+            device_types.append("cuda")
+        for device in device_types:
             self._register_backend(torch.device(device), dist.ProcessGroup.BackendType.GLOO, placeholder)
         self._set_default_backend(dist.ProcessGroup.BackendType.GLOO)
         self.options = placeholder.options
@@ -173,21 +181,25 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
     def expect(*, is_of_nccl: bool) -> None:
         """Note whether the program has asked for NCCL in the group that torch creates next."""
         ProgramGroup._is_of_nccl = is_of_nccl
-        ProgramGroup.Options = getattr(getattr(dist.distributed_c10d, "ProcessGroupNCCL", None), "Options", None)
+        nccl_backend = getattr(dist.distributed_c10d, "ProcessGroupNCCL", None)
+        ProgramGroup.Options = getattr(nccl_backend, "Options", None)
 
     def _join_places(self, store: dist.Store | None) -> GlooGroup | None:
         """Return a group of the ranks that this one has in this replica, None if it has only one."""
-        local = self.replicas.ranks.group
-        places = self._size // self._slots
-        if local is None or places == 1:
+        replica_group = self.replicas.ranks.group
+        ranks_per_replica = self._size // self._slots
+        if replica_group is None or ranks_per_replica == 1:
             return None
-        if places == local.size and not self._is_of_nccl:
-            return local
-        create = partial(NcclGroup, use=NcclUse()) if self._is_of_nccl else DeviceGroup
-        own_store = dist.PrefixStore(self.replicas.membership.me.life, store)
-        part: GlooGroup = create(own_store, self._rank % places, places, _CONNECT_S)
-        self._connected_parts.append(part)
-        return part
+        if ranks_per_replica == replica_group.size and not self._is_of_nccl:
+            return replica_group
+
+        group_factory = partial(NcclGroup, use=NcclUse()) if self._is_of_nccl else DeviceGroup
+        replica_store = dist.PrefixStore(self.replicas.membership.me.life, store)
+        subgroup: GlooGroup = group_factory(
+            replica_store, self._rank % ranks_per_replica, ranks_per_replica, _CONNECT_S
+        )
+        self._connected_parts.append(subgroup)
+        return subgroup
 
     # Since 2.14 torch would ask the placeholder.
     def getRank(self) -> int:
@@ -205,39 +217,45 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
     @contextmanager
     def needing_all(self, why: str) -> Iterator[None]:
         """Play no missing slot within this block: all replicas begin again instead."""
-        before, self._needs_all = self._needs_all, why
+        outer_reason = self._needs_all
+        self._needs_all = why
         try:
             yield
         finally:
-            self._needs_all = before
+            self._needs_all = outer_reason
 
     # -- collectives --------------------------------------------------------------------------------------------------
 
     def allreduce(self, tensors: Tensors, opts: dist.AllreduceOptions = None) -> Work:
-        tensors = [tensors] if isinstance(tensors, torch.Tensor) else tensors  # torch's own method accepts both
-        opts = opts if isinstance(opts, dist.AllreduceOptions) else reducing(opts)
+        if isinstance(tensors, torch.Tensor):  # torch's own method accepts both
+            tensors = [tensors]
+        if not isinstance(opts, dist.AllreduceOptions):
+            opts = reducing(opts)
+
         if opts.reduceOp == dist.ReduceOp.AVG:  # gloo does not have it
             self.allreduce(tensors)
             for tensor in tensors:
                 with writable(tensor) as memory:
                     memory.div_(self.size())
             return done(tensors)
+
         if self.replicas.rules.trains_alone and is_in_backward():
             self._in_replica("allreduce", tensors, opts)
             for tensor in tensors:
                 with writable(tensor) as memory:
                     memory.mul_(self._slots)  # the sum if all replicas had this gradient
             return done(tensors)
-        mine = [HostCopy(t) for t in tensors]
+
+        backups = [HostCopy(tensor) for tensor in tensors]
         attempts = itertools.count()
 
         def attempt(group: GlooGroup) -> None:
-            is_of_living = any(opts.reduceOp == each for each in _LIVING_ONLY)  # ``in`` never finds a reduceOp
-            is_repeated = next(attempts) > 0
-            for tensor, own in zip(tensors, mine, strict=True):
-                if is_repeated:
-                    own.restore(tensor)
-                weight = 1.0 if is_of_living else self._weight(group, tensor)
+            is_unweighted = any(opts.reduceOp == op for op in _LIVING_ONLY)  # ``in`` never finds a reduceOp
+            is_retry = next(attempts) > 0
+            for tensor, backup in zip(tensors, backups, strict=True):
+                if is_retry:
+                    backup.restore(tensor)
+                weight = 1.0 if is_unweighted else self._weight(group, tensor)
                 if weight != 1.0 and tensor.dtype is not torch.bool:
                     with writable(tensor) as memory:
                         memory.mul_(weight)
@@ -253,32 +271,35 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         return done(tensors)
 
     def allgather(self, outputs: list[Tensors], inputs: Tensors, opts: object = None) -> Work:
-        (own,) = inputs
-        of_slots = torch.empty((self._slots, *own.shape), dtype=own.dtype, device=own.device)
+        (local_input,) = inputs
+        by_slot = torch.empty((self._slots, *local_input.shape), dtype=local_input.dtype, device=local_input.device)
 
         def attempt(group: GlooGroup) -> None:
-            living = [torch.empty_like(own) for _ in range(group.size)]
-            group.run("allgather", [living], inputs)
-            for output, player in zip(of_slots, self._players(), strict=True):
-                output.copy_(living[player])
+            by_member = [torch.empty_like(local_input) for _ in range(group.size)]
+            group.run("allgather", [by_member], inputs)
+            for output, member in zip(by_slot, self._players(), strict=True):
+                output.copy_(by_member[member])
 
-        self._run(attempt, [of_slots])
+        self._run(attempt, [by_slot])
+
         if self._local is None:
-            of_ranks = [of_slots]
+            by_lane = [by_slot]
         else:
-            of_ranks = [torch.empty_like(of_slots) for _ in range(self._ranks)]
-        self._in_replica("allgather", [of_ranks], [of_slots])
-        for i, output in enumerate(outputs[0]):
-            overwrite(output, of_ranks[i % self._ranks][i // self._ranks])
+            by_lane = [torch.empty_like(by_slot) for _ in range(self._ranks)]
+        self._in_replica("allgather", [by_lane], [by_slot])
+        for rank, output in enumerate(outputs[0]):
+            slot, lane = divmod(rank, self._ranks)
+            overwrite(output, by_lane[lane][slot])
         return done(outputs, outputs[0])
 
-    def _allgather_base(self, output: torch.Tensor, own: torch.Tensor, opts: object = None) -> Work:
-        return self.allgather([list(output.view(self.size(), *own.shape).unbind())], [own])
+    def _allgather_base(self, output: torch.Tensor, local_input: torch.Tensor, opts: object = None) -> Work:
+        outputs = list(output.view(self.size(), *local_input.shape).unbind())
+        return self.allgather([outputs], [local_input])
 
     def all_gather_single_coalesced(self, outputs: Tensors, inputs: Tensors, opts: object = None) -> Work:
         """Gather for the functional collectives, and so for DTensor."""
-        for output, own in zip(outputs, inputs, strict=True):
-            self._allgather_base(output, own)
+        for output, local_input in zip(outputs, inputs, strict=True):
+            self._allgather_base(output, local_input)
         return done(outputs)
 
     # The names differ between the versions of torch.
@@ -286,52 +307,56 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
     allgather_into_tensor_coalesced = all_gather_single_coalesced
 
     def broadcast(self, tensors: Tensors, opts: dist.BroadcastOptions) -> Work:
-        slot, rank = divmod(opts.rootRank, self._ranks)
+        root_slot, root_lane = divmod(opts.rootRank, self._ranks)
         options = dist.BroadcastOptions()
         options.rootTensor = opts.rootTensor
 
         def attempt(group: GlooGroup) -> None:
-            if not (self.has_equal_values or may_come_from_any()) and self.replicas.is_missing(slot):
+            any_source_works = self.has_equal_values or may_come_from_any()
+            if not any_source_works and self.replicas.is_missing(root_slot):
                 self._begin_again(group, f"the program broadcasts from rank {opts.rootRank}, which is missing")
-            options.rootRank = self._players()[slot]
+            options.rootRank = self._players()[root_slot]
             group.run("broadcast", tensors, options)
             group.run("barrier")  # else the source could run ahead by more than one unit
 
-        if not self.keeps_own and (self._local is None or self._local.rank == rank):
+        is_in_root_lane = self._local is None or self._local.rank == root_lane
+        if not self.keeps_own and is_in_root_lane:
             self._run(attempt, tensors)
-        options.rootRank = rank
+        options.rootRank = root_lane
         self._in_replica("broadcast", tensors, options)
         return done(tensors)
 
     def scatter(self, outputs: Tensors, inputs: list[Tensors], opts: dist.ScatterOptions) -> Work:
         """Send all parts to all ranks, so that any replica can hand on the result."""
-        (own,) = outputs
+        (output,) = outputs
         if inputs:
             parts = torch.stack(inputs[0])
         else:
-            parts = own.new_zeros((self.size(), *own.shape))
+            parts = output.new_zeros((self.size(), *output.shape))
         options = dist.BroadcastOptions()
         options.rootRank = opts.rootRank
         self.broadcast([parts], options)
-        overwrite(own, parts[self.rank()])
+        overwrite(output, parts[self.rank()])
         return done(outputs)
 
     def reduce(self, tensors: Tensors, opts: dist.ReduceOptions) -> Work:
         """Send the result to all ranks, so that any replica can hand it on."""
-        is_destination = opts.rootRank == self.rank()
-        self.allreduce(tensors if is_destination else [t.detach().clone() for t in tensors], reducing(opts.reduceOp))
+        if opts.rootRank == self.rank():
+            buffers = tensors
+        else:
+            buffers = [tensor.detach().clone() for tensor in tensors]
+        self.allreduce(buffers, reducing(opts.reduceOp))
         return done(tensors)
 
     def gather(self, outputs: list[Tensors], inputs: Tensors, opts: dist.GatherOptions) -> Work:
-        if outputs:
-            places = outputs
-        else:
-            places = [[torch.empty_like(inputs[0]) for _ in range(self.size())]]
-        return self.allgather(places, inputs)
+        if not outputs:
+            outputs = [[torch.empty_like(inputs[0]) for _ in range(self.size())]]
+        return self.allgather(outputs, inputs)
 
-    def gather_single(self, output: torch.Tensor, own: torch.Tensor, opts: dist.GatherOptions) -> Work:
-        is_destination = opts.rootRank == self.rank()
-        return self._allgather_base(output if is_destination else own.new_empty((self.size(), *own.shape)), own)
+    def gather_single(self, output: torch.Tensor, local_input: torch.Tensor, opts: dist.GatherOptions) -> Work:
+        if opts.rootRank != self.rank():
+            output = local_input.new_empty((self.size(), *local_input.shape))
+        return self._allgather_base(output, local_input)
 
     gather_into_tensor = gather_single
 
@@ -383,42 +408,44 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         self, attempt: Callable[[GlooGroup], None], writes: Tensors, before_attempt: Callable[[], None] | None = None
     ) -> None:
         """Run one unit. ``before_attempt`` is called before anything that waits for another replica."""
-        units = self.units
-        first = self._first_results
-        units.begin(writes)
-        if first is not None and first.take(units.group, units.begun, writes):
-            units.continue_after(units.begun)
+        tracker = self.units
+        setup_results = self._first_results
+        tracker.begin(writes)
+        if setup_results is not None and setup_results.take(tracker.group, tracker.begun, writes):
+            tracker.continue_after(tracker.begun)
 
-        def guarded() -> None:
+        def checked_attempt() -> None:
             if before_attempt is not None:
                 before_attempt()
-            group = self.replicas.connected(units)
+            group = self.replicas.connected(tracker)
             if self._needs_all is not None and group.size < self._slots:
-                missing = next(filter(self.replicas.is_missing, range(self._slots)), None)
-                if missing is None:
+                missing_slot = next(filter(self.replicas.is_missing, range(self._slots)), None)
+                if missing_slot is None:
                     raise ProgramError(
-                        f"{self._needs_all} in its set-up, which a new replica runs without the others. Do that after"
-                        " the first step, or use mode: restart"
+                        f"{self._needs_all} before its training loop, but a joining replica runs that code without the"
+                        " other replicas. Do that after the first step, or use mode: restart"
                     )
-                self._begin_again(group, f"{self._needs_all}, but slot {missing} is missing")
+                self._begin_again(group, f"{self._needs_all}, but slot {missing_slot} is missing")
             if ProgramGroup._before_unit is not None:
                 ProgramGroup._before_unit(group, writes)
             attempt(group)
 
-        units.finish(guarded)
-        if first is not None:
-            first.note(units.group, units.begun, writes)
+        tracker.finish(checked_attempt)
+        if setup_results is not None:
+            setup_results.note(tracker.group, tracker.begun, writes)
 
 
 def refuse_other_collectives(kind: type, message: str) -> None:
     """Let each collective of this version of torch raise that the class does not define. ``message`` gets its name."""
 
-    def refuse(name: str, /, *args: object, **settings: object) -> None:
+    def raise_unsupported(name: str, /, *args: object, **kwargs: object) -> None:
         raise ProgramError(message.format(name))
 
     for name in set(dir(dist.ProcessGroup)) - set(vars(kind)):
-        if re.search(r"\) -> \S*Work\b", getattr(dist.ProcessGroup, name, None).__doc__ or ""):  # it returns a work
-            setattr(kind, name, staticmethod(partial(refuse, name)))
+        signature = getattr(dist.ProcessGroup, name, None).__doc__ or ""
+        returns_work = re.search(r"\) -> \S*Work\b", signature)
+        if returns_work:
+            setattr(kind, name, staticmethod(partial(raise_unsupported, name)))
 
 
 # Else torch would run them in the placeholder.

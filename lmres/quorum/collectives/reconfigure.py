@@ -39,7 +39,7 @@ class EntryAgreement:
         self._changed = changed
         self._step = step
         self._every = every
-        self._promised = -1
+        self._promised: int | None = None
         self._is_agreed = False
 
     def agree(self) -> None:
@@ -51,7 +51,7 @@ class EntryAgreement:
                 store.set("all", "1")
             store.get("all")  # a rank that can not connect must not delay the training
             for attempt in itertools.count():
-                if self._attempt(f"{attempt}/", ahead=1 << attempt):
+                if self._attempt(f"{attempt}/", ahead=2**attempt):
                     return
         except RuntimeError:
             if not store.is_closed:
@@ -60,34 +60,40 @@ class EntryAgreement:
 
     def _attempt(self, key: str, ahead: int) -> bool:
         store = self._store
-        wanted = self._proposed(f"{key}step", ahead)
+        proposed_step = self._proposed(f"{key}step", ahead)
         with self._changed:
             step = self._step()
-            is_late = step is not None and step >= wanted
-            self._promised = -1 if is_late else wanted
+            is_late = step is not None and step >= proposed_step
+            self._promised = None if is_late else proposed_step
+
         if is_late:
             store.set(f"{key}late", "1")
-        if store.add(f"{key}answers", 1) == self._ranks:
-            store.set(f"{key}result", "late" if store.check([f"{key}late"]) else "agreed")
+        is_last_to_answer = store.add(f"{key}answers", 1) == self._ranks
+        if is_last_to_answer:
+            is_any_late = store.check([f"{key}late"])
+            store.set(f"{key}result", "late" if is_any_late else "agreed")
+
         is_agreed = store.get(f"{key}result") == b"agreed"
         with self._changed:
             self._is_agreed = is_agreed
             if not is_agreed:
-                self._promised = -1
+                self._promised = None
             self._changed.notify_all()
         return is_agreed
 
     def _proposed(self, key: str, ahead: int) -> int:
         """Return the step that the first training rank has proposed. At first perhaps none trains, because all meet."""
-        pause_s = _FIRST_PAUSE_S  # the others may stand still until this rank has answered
+        poll_interval_s = _FIRST_PAUSE_S  # the others may stand still until this rank has answered
         while (step := self._step()) is None:
-            if (proposed := self._store.find(key)) is not None:
+            proposed = self._store.find(key)
+            if proposed is not None:
                 return int(proposed)
             with self._changed:
-                self._changed.wait(pause_s)
-            pause_s = min(1.5 * pause_s, _LONGEST_PAUSE_S)
-        wanted = math.ceil((step + ahead) / self._every) * self._every
-        return int(self._store.compare_set(key, "", str(wanted)))
+                self._changed.wait(poll_interval_s)
+            poll_interval_s = min(1.5 * poll_interval_s, _LONGEST_PAUSE_S)
+
+        target_step = math.ceil((step + ahead) / self._every) * self._every
+        return int(self._store.compare_set(key, "", str(target_step)))
 
     @property
     def is_settled(self) -> bool:
@@ -104,9 +110,9 @@ class EntryAgreement:
         """Forget the agreed step if it is before this one, and return whether it was. A rank that was in a
         meeting has agreed to any step."""
         with self._changed:
-            is_missed = self._is_agreed and 0 <= self._promised < step
+            is_missed = self._is_agreed and self._promised is not None and self._promised < step
             if is_missed:
-                self._promised = -1
+                self._promised = None
             return is_missed
 
     def close(self) -> None:
@@ -114,7 +120,7 @@ class EntryAgreement:
         self._store.close()
         with self._changed:
             if not self._is_agreed:
-                self._promised = -1
+                self._promised = None
             self._changed.notify_all()
 
 

@@ -53,20 +53,23 @@ class QuantizedSum:
     def __init__(self, tensor: torch.Tensor, group: GlooGroup) -> None:
         self._tensor = tensor
         self._group = group
-        numbers = tensor.detach().reshape(-1)
-        sent = _quantized(F.pad(numbers, (0, -len(numbers) % (BLOCK * group.size))).view(-1, BLOCK))
-        self._blocks = torch.empty_like(sent)
-        self.started = group.start("alltoall_base", self._blocks, sent, [], [], dist.AllToAllOptions())
+        values = tensor.detach().reshape(-1)
+        padding = -len(values) % (BLOCK * group.size)
+        send_buffer = _quantized(F.pad(values, (0, padding)).view(-1, BLOCK))
+        self._blocks = torch.empty_like(send_buffer)
+        self.started = group.start("alltoall_base", self._blocks, send_buffer, [], [], dist.AllToAllOptions())
 
     def share(self) -> dist.Work:
         """Start the second exchange, once the first one is over."""
         size = self._group.size
-        own = _quantized(_numbers(self._blocks).view(size, -1, BLOCK).sum(0))
-        return self._group.start("allgather", [list(self._blocks.view(size, *own.shape))], [own])
+        shard_sum = _quantized(_numbers(self._blocks).view(size, -1, BLOCK).sum(0))
+        outputs = list(self._blocks.view(size, *shard_sum.shape))
+        return self._group.start("allgather", [outputs], [shard_sum])
 
     def write(self) -> None:
         """Put the sum into the tensor, once the second exchange is over."""
-        overwrite(self._tensor, _numbers(self._blocks).view(-1)[: self._tensor.numel()].view(self._tensor.shape))
+        padded_sum = _numbers(self._blocks).view(-1)
+        overwrite(self._tensor, padded_sum[: self._tensor.numel()].view(self._tensor.shape))
 
 
 def _quantized(blocks: torch.Tensor) -> torch.Tensor:
@@ -77,7 +80,13 @@ def _quantized(blocks: torch.Tensor) -> torch.Tensor:
 
 
 def _numbers(rows: torch.Tensor) -> torch.Tensor:
-    return rows[:, :BLOCK] * rows[:, BLOCK:].contiguous().view(torch.float32)
+    scales = rows[:, BLOCK:].contiguous().view(torch.float32)
+    return rows[:, :BLOCK] * scales
+
+
+def no_scaling(num_replicas: int) -> float:
+    """The ``Reduction.scale`` that leaves the result as it is."""
+    return 1.0
 
 
 @dataclass(slots=True, kw_only=True)
@@ -96,7 +105,7 @@ class Reduction:
     tensor: torch.Tensor
     restore: Callable[[], None]
     options: dist.AllreduceOptions = field(default_factory=reducing)
-    scale: Callable[[int], float] = lambda living: 1.0
+    scale: Callable[[int], float] = no_scaling
     answer: LaterWork = field(default_factory=LaterWork)
     value: object = None
     is_quantized: bool = False
@@ -123,11 +132,12 @@ class Reductions:
         if not self._open:
             self.units.begin([])
         self.units.writes.append(reduction.tensor)
-        before = self._open[-1:]
+        previous = self._open[-1] if self._open else None
         self._open.append(reduction)
+
         with self._replicas.presence, contextlib.suppress(GroupBroken):  # done again in ``finish``
             group = self._replicas.connected(self.units)
-            if all(each.group is group for each in before):  # else the order would not be that of the other replicas
+            if previous is None or previous.group is group:  # else the order would not be that of the other replicas
                 self._start(reduction, group)
         return reduction.answer
 
@@ -146,24 +156,27 @@ class Reductions:
 
         def attempt() -> None:
             group = self._replicas.connected(self.units)
-            for each in reductions:
-                if each.group is not group:
-                    each.restore()
-                    self._start(each, group)
-            group.wait([each.started for each in reductions])
-            if sums := [each.quantized for each in reductions if each.quantized is not None]:
-                group.wait([each.share() for each in sums])
-            for each in reductions:
-                if each.quantized is not None:
-                    each.quantized.write()
-                factor = each.scale(group.size)
+            for reduction in reductions:
+                if reduction.group is not group:
+                    reduction.restore()
+                    self._start(reduction, group)
+            group.wait([reduction.started for reduction in reductions])
+
+            quantized_sums = [reduction.quantized for reduction in reductions if reduction.quantized is not None]
+            if quantized_sums:
+                group.wait([quantized_sum.share() for quantized_sum in quantized_sums])
+
+            for reduction in reductions:
+                if reduction.quantized is not None:
+                    reduction.quantized.write()
+                factor = reduction.scale(group.size)
                 if factor != 1.0:
-                    each.tensor.mul_(factor)
+                    reduction.tensor.mul_(factor)
 
         if reductions:
             self.units.finish(attempt)
         if self._within is not None:  # last, see ``program_group.py``
-            calls = (([each.tensor], each.options) for each in reductions)
+            calls = (([reduction.tensor], reduction.options) for reduction in reductions)
             self._replicas.ranks.run("allreduce", *calls, group=self._within)
-        for each in reductions:
-            each.answer.future.set_result(each.value)
+        for reduction in reductions:
+            reduction.answer.future.set_result(reduction.value)

@@ -100,12 +100,12 @@ class OwnRanks:
         """
         if self.group is None:
             return list(values)
-        found = torch.tensor(values, dtype=torch.int64, device="cpu")
+        maxima = torch.tensor(values, dtype=torch.int64, device="cpu")
         if meets:
-            self.run("allreduce", ([found], _MAXIMUM))
+            self.run("allreduce", ([maxima], _MAXIMUM))
         else:
-            self.group.wait([self.group.start("allreduce", [found], _MAXIMUM)])
-        return list(found.tolist())
+            self.group.wait([self.group.start("allreduce", [maxima], _MAXIMUM)])
+        return list(maxima.tolist())
 
     def await_leaving(self, limit: TimeLimit) -> None:
         """Wait until all ranks are ready to leave, because the replica leaves as soon as one of them does."""
@@ -228,10 +228,10 @@ class Replicas:
             TimeoutError: The program's deadline is over. Call ``come_back`` to wait on.
             SystemExit: The others have finished the training.
         """
-        joined_in = self.membership.join(may_begin_anew=may_begin_anew).number
+        first_epoch = self.membership.join(may_begin_anew=may_begin_anew).number
         self._become(request)
         with self.presence:
-            self.connector.start(joined_in - 1)
+            self.connector.start(first_epoch - 1)
             return self.come_back(step)
 
     def come_back(self, step: int) -> object:
@@ -252,12 +252,13 @@ class Replicas:
             self.step = step
             self._become(request)
             with self.threads.changed:
-                after = self.connector.met.epoch.number
+                last_epoch = self.connector.met.epoch.number
                 self.connector.is_expected = True
+
             # Some ranks have passed an epoch that others have not seen.
-            (after,) = self.ranks.max_of(after, meets=False)
-            self.membership.renew(after)
-            received = self.meet(after)
+            (last_epoch,) = self.ranks.max_of(last_epoch, meets=False)
+            self.membership.renew(last_epoch)
+            received = self.meet(last_epoch)
             self.connector.is_expected = False
             return received
 
@@ -267,8 +268,8 @@ class Replicas:
             source = self.state.source
             self.connector.use_met()
             self.compares_every = source.compares_every
-            for units in self.units:
-                units.continue_after(source.finished[units.group])
+            for tracker in self.units:
+                tracker.continue_after(source.finished[tracker.group])
             self._become(Training())
 
     def skip_step(self) -> None:
@@ -286,7 +287,7 @@ class Replicas:
     def begin_again(self, why: str) -> NoReturn:
         """End this process. All replicas must do that at the same collective. They come back when all slots are
         filled."""
-        log.error("%s. All replicas begin again from their newest state, once all slots are filled", why)
+        log.error("%s. All replicas restart from their newest state once all slots are filled", why)
         self._program.before_beginning_again()
         os._exit(NOT_FIT)
 
@@ -294,10 +295,12 @@ class Replicas:
         """Wait until the other members have ended too, at most ``LAST_S``: they may need a result from here."""
         if self.threads.leaving.is_set():
             return
+
         limit = TimeLimit(LAST_S, turn_s=RENEW_S)
         with self.threads.changed:  # another thread may skip the step
             if not self.is_new:
                 self._become(Finishing(limit))
+
         with self.presence, contextlib.suppress(TimeoutError):
             while True:
                 try:
@@ -331,31 +334,34 @@ class Replicas:
     def new_group(self) -> Units:
         """Count the units of one more process group. All replicas must create their groups in the same order."""
         if len(self.units) == MAX_GROUPS:
-            why = f"quorum mode supports {MAX_GROUPS} process groups of all replicas, the program wants more"
-            raise ProgramError(why)
+            raise ProgramError(
+                f"quorum mode supports {MAX_GROUPS} process groups that span replicas, but the program creates more;"
+                " reuse existing groups, or use mode: restart"
+            )
         self.units.append(Units(self, len(self.units), self._program.call_site()))
         return self.units[-1]
 
     def renumber(self, units: Sequence[Units]) -> None:
         """Give the process groups the numbers that they have in this list."""
         self.units = list(units)
-        for number, each in enumerate(units):
-            each.renumber(number)
+        for number, tracker in enumerate(units):
+            tracker.renumber(number)
 
     def connected(self, units: Units) -> GlooGroup:
         """Return the group in which the collectives of ``units`` run now. Raises GroupBroken if the epoch has ended."""
-        now = self.connector.now
-        if units.group not in now.groups:
-            create: Callable[..., GlooGroup] = DeviceGroup
-            if self.rules.nccl is not None and len(now.present) > 1:
-                create = functools.partial(NcclGroup, use=self.rules.nccl, in_thread=self.threads.start)
-            group = self.connector.connect(now, f"group{units.group}", now.present, create)
+        active_epoch = self.connector.now
+        if units.group not in active_epoch.groups:
+            group_factory: Callable[..., GlooGroup] = DeviceGroup
+            if self.rules.nccl is not None and len(active_epoch.present) > 1:
+                group_factory = functools.partial(NcclGroup, use=self.rules.nccl, in_thread=self.threads.start)
+            group = self.connector.connect(active_epoch, f"group{units.group}", active_epoch.present, group_factory)
+
             with self.threads.changed:
-                if self.connector.is_over(now):  # its groups have been cut, this one too late
+                if self.connector.is_over(active_epoch):  # its groups have been cut, this one too late
                     group.cut()
-                    raise GroupBroken("a member was lost while the group was connected")
-                now.groups[units.group] = group
-        return now.groups[units.group]
+                    raise GroupBroken("a replica left the quorum while the process group was connecting")
+                active_epoch.groups[units.group] = group
+        return active_epoch.groups[units.group]
 
     def barrier_store(self) -> RunStore:
         """Return the connection for monitored barriers. That of the epoch may be blocked by a thread that connects."""
@@ -381,18 +387,23 @@ class Replicas:
         state."""
         with self.threads.changed:
             self.step = step
-            met = self.connector.met
+            entered = self.connector.met
             newest = self.connector.newest
-        entry = newest.entry if newest is not met else None
-        is_due = entry is not None and entry.is_after(step)
-        if entry is not None and entry.forget_if_missed(step):  # else a newcomer would wait there for ever
-            self.threads.start(lambda: self.membership.renew(newest.epoch.number), "lmres-renew")
+
+        agreement = newest.entry if newest is not entered else None
+        is_due = False
+        if agreement is not None:
+            is_due = agreement.is_after(step)
+            if agreement.forget_if_missed(step):  # else a newcomer would wait there for ever
+                self.threads.start(lambda: self.membership.renew(newest.epoch.number), "lmres-renew")
+
         with self.presence:
             if self._is_meeting or self.connector.is_out:  # the first: the last call has raised TimeoutError
                 self._meet_unless_skipping()
-            self.can_give = is_due and self.connector.met is met and not isinstance(self.state, Skipping)
+            self.can_give = is_due and self.connector.met is entered and not isinstance(self.state, Skipping)
             if self.can_give:
-                if len(newest.epoch.members) > len(self.slots):
+                has_joiners = len(newest.epoch.members) > len(self.slots)
+                if has_joiners:
                     self._program.before_giving(step)
                 self.meet()
             self._leave_if_asked(have_met=self.can_give)
@@ -401,19 +412,22 @@ class Replicas:
     def wait_for_enough(self, step: int) -> None:
         """Wait between two steps while fewer than ``ReplicaRules.least`` replicas take part."""
         with self.presence:
-            while self.rules.least > 1 and not step % self.rules.enters_every:
+            while self.rules.least > 1 and step % self.rules.enters_every == 0:
                 connector = self.connector
                 is_skipping = isinstance(self.state, Skipping)
-                are_few = connector.now.takes_part and len(self.slots) < self.rules.least and not connector.is_last
+                has_too_few = connector.now.takes_part and len(self.slots) < self.rules.least and not connector.is_last
+                has_lost_replica = has_too_few and not self._has_met_skipping
+
                 # One rank may know of a death before another.
-                waits, skips, some_are_enough, some_are_lost = self.ranks.max_of(
-                    are_few, is_skipping, not are_few, are_few and not self._has_met_skipping
+                any_too_few, any_skipping, any_enough, any_lost_replica = self.ranks.max_of(
+                    has_too_few, is_skipping, not has_too_few, has_lost_replica
                 )
                 # If only some ranks of a replica skip this step, its other ranks already wait for our gradients.
-                is_awaited = some_are_enough and not some_are_lost
-                if skips or not waits or is_awaited:
+                is_awaited = any_enough and not any_lost_replica
+                if any_skipping or not any_too_few or is_awaited:
                     break
-                log.info("waiting for other replicas; training needs %d", self.rules.least)
+
+                log.info("waiting for other replicas; training needs %d to continue", self.rules.least)
                 self.can_give = True
                 self._program.before_giving(step)
                 self._meet_unless_skipping()
@@ -437,7 +451,7 @@ class Replicas:
                 newest.store.set(_REFUSAL, newest.refusal)
 
         if not newest.refusal and newcomers(newest.epoch, self.connector.met.epoch):
-            newest.refusal = f"replica {self.slot} can not give its state to a new replica, because {why}"
+            newest.refusal = f"replica {self.slot} cannot send its state to a joining replica, because {why}"
             log.warning("%s", newest.refusal)
             self.threads.start(publish, "lmres-refuse")
 
@@ -446,13 +460,14 @@ class Replicas:
 
         ``have_met``: all replicas have just met after the same step, so none needs a result from here. Otherwise they
         meet once more before."""
-        met = self.connector.met
-        if self.connector.now is not met or met.control.rank not in leavers(met.epoch, met.present):
+        entered = self.connector.met
+        if self.connector.now is not entered or entered.control.rank not in leavers(entered.epoch, entered.present):
             return
         if not have_met:
-            self.membership.renew(met.epoch.number)
+            self.membership.renew(entered.epoch.number)
             return
-        log.info("this replica leaves the training between two steps, because the agents have asked for that")
+
+        log.info("this replica is leaving the quorum between two steps, as requested by the agents")
         self.threads.leave()
         self.ranks.await_leaving(TimeLimit(CONNECT_S))
         self.membership.leave(has_finished=False)
@@ -478,23 +493,30 @@ class Replicas:
 
         The program of a newcomer may move its loaders for minutes, so it stays away."""
         while self.connector.met is met:
-            if self.threads.leaving.wait(POLL_S if self.is_new else STAND_IN_S):
+            delay_s = POLL_S if self.is_new else STAND_IN_S
+            if self.threads.leaving.wait(delay_s):
                 return
-            with self.presence.replaced() as is_absent:
-                if not is_absent or self.connector.met is not met:  # the program has entered a newer one meanwhile
+            with self.presence.replaced() as has_taken_over:
+                # The program may have entered a newer epoch meanwhile.
+                if not has_taken_over or self.connector.met is not met:
                     continue
                 if self.is_new:
                     if self.connector.pass_newest():  # the others enter that epoch without this newcomer
-                        if isinstance(self.state, Skipping):
-                            holds = HeldState.SKIPPING
-                        else:
-                            holds = HeldState.AWAY
-                        with contextlib.suppress(GroupBroken):
-                            self.connector.met.control.gather(replace(self._progress(), holds=holds).as_row())
+                        self._report_absence()
                 elif isinstance(self.state, Training) and self.ranks.size > 1:
                     with contextlib.suppress(TimeoutError):  # the program has ended meanwhile, or waits no longer
                         if self.connector.now is met:
                             self._meet_if_over()
+
+    def _report_absence(self) -> None:
+        """Tell the other members to continue without this process in the epoch that it just entered."""
+        if isinstance(self.state, Skipping):
+            held_state = HeldState.SKIPPING
+        else:
+            held_state = HeldState.AWAY
+        progress = replace(self._progress(), holds=held_state)
+        with contextlib.suppress(GroupBroken):
+            self.connector.met.control.gather(progress.as_row())
 
     # -- a meeting -----------------------------------------------------------------------------------------------------
 
@@ -503,20 +525,21 @@ class Replicas:
         Return what another member sends to this newcomer. ``after``: an epoch that is too old."""
         self._is_meeting = True
         try:
-            meeting = self._meet_until_joined(max(after, self.connector.met.epoch.number))
+            outcome = self._meet_until_joined(max(after, self.connector.met.epoch.number))
         except Outdated as error:
             self._is_meeting = False
             self.skip_step()
             self._program.has_skipped(Outdated(str(error)))  # its frames and its context would keep the old groups
             return None
-        self._has_met_skipping = meeting.is_skipped
+
+        self._has_met_skipping = outcome.is_skipped
         # A loss brings all lanes here. After a skipped step, another lane may wait for this rank to agree on a step.
-        if self.ranks.size == 1 or not meeting.is_skipped:
+        if self.ranks.size == 1 or not outcome.is_skipped:
             self.connector.met.close_entry()
         if self.connector.met.takes_part:
-            self._continue_from(meeting.source)
+            self._continue_from(outcome.source)
         self._is_meeting = False
-        return meeting.received
+        return outcome.received
 
     def meet_within_step(self) -> None:
         """Enter a newer epoch, because the last one is over. Newcomers that need the state of several ranks must wait:
@@ -539,71 +562,79 @@ class Replicas:
             if isinstance(self.state, Entering) and not self.state.is_in_loop:
                 self._enter_with_all_ranks()
             after = self.connector.met.epoch.number
+
             try:
-                meeting = self._meet_in(self.connector.met)
+                outcome = self._meet_in(self.connector.met)
             except GroupBroken as error:
-                log.debug("epoch %d ended while its members met: %s", after, error)
-                meeting = _Meeting()
+                log.debug("reconfiguration to membership epoch %d was interrupted; retrying: %s", after, error)
+                outcome = _Meeting()
             else:
                 # This newcomer must wait until all are at the same step. Its other ranks may still wait in this epoch.
-                if not meeting.has_joined:
+                if not outcome.has_joined:
                     self.membership.renew(after)
-            are_alike = True
+
+            ranks_agree = True
             if self.is_new and self.ranks.group is not None:
-                step = meeting.source.step if meeting.source is not None else -1
-                rows = self.ranks.group.gather([after, meeting.has_joined, step])
-                are_alike = all(row == rows[0] for row in rows)
-                after = max(row[0] for row in rows)
-            if meeting.has_joined and are_alike:
-                return meeting
+                source_step = outcome.source.step if outcome.source is not None else -1
+                rows = self.ranks.group.gather([after, outcome.has_joined, source_step])
+                ranks_agree = all(row == rows[0] for row in rows)
+                after = max(epoch_number for epoch_number, _, _ in rows)
+            if outcome.has_joined and ranks_agree:
+                return outcome
 
     def _enter_with_all_ranks(self) -> None:
         """Move on until all ranks of this new replica are in one epoch. A sender may need all of its own ranks to
         gather its state, and each of these waits for its partner here."""
         while True:
-            number = self.connector.met.epoch.number
-            newest, oldest = self.ranks.max_of(number, -number, meets=False)
-            if newest == -oldest:
+            epoch_number = self.connector.met.epoch.number
+            newest, negated_oldest = self.ranks.max_of(epoch_number, -epoch_number, meets=False)
+            oldest = -negated_oldest
+            if newest == oldest:
                 return
-            if number < newest:
+            if epoch_number < newest:
                 self._enter_newer(newest - 1)
 
     def _enter_newer(self, after: int) -> None:
-        remind = _Reminder(lambda: f"waiting for other replicas; training needs {self.connector.least}")
-        gloo.as_wait(self.connector.enter_newer, after, remind)
+        warn = _Reminder(lambda: f"waiting for other replicas; training needs {self.connector.least} to continue")
+        gloo.as_wait(self.connector.enter_newer, after, warn)
 
     def _meet_in(self, now: ConnectedEpoch) -> _Meeting:
         """Exchange the progress of all members, and do what follows from it. Raises GroupBroken."""
         state = self.state
         rank = now.control.rank
-        remind = None
+        warn = None
         if isinstance(state, Entering):
             if state.holds is not HeldState.ALIKE:
-                remind = _Reminder(functools.partial(_why_no_state, now))
+                warn = _Reminder(functools.partial(_why_no_state, now))
         elif len(now.epoch.members) > len(self.slots):
             self.threads.start(functools.partial(self._check_newcomers, now, self.step), "lmres-newcomers")
-        progress = [MemberProgress.of(row) for row in now.control.gather(self._progress().as_row(), remind)]
+
+        rows = now.control.gather(self._progress().as_row(), warn)
+        progress = [MemberProgress.of(row) for row in rows]
         self._check_members(now, progress)
-        agreed = agree(progress)
+        plan = agree(progress)
+
         source = None
-        if agreed.sender is not None and rank in (*agreed.receivers, *agreed.far):
-            self._report(sender=now.epoch.slots[agreed.sender])
-            source = progress[agreed.sender] if rank in agreed.receivers else None
-        elif rank in agreed.present and progress[rank].holds is HeldState.STORED:
+        if plan.sender is not None and rank in (*plan.receivers, *plan.far):
+            self._report(sender=now.epoch.slots[plan.sender])
+            if rank in plan.receivers:
+                source = progress[plan.sender]
+        elif rank in plan.present and progress[rank].holds is HeldState.STORED:
             source = progress[rank]
+
         request = state if isinstance(state, Entering) else None
-        received = self.hand_over.carry_out(now, agreed, progress, self.units, self._program, request)
+        received = self.hand_over.carry_out(now, plan, progress, self.units, self._program, request)
         return _Meeting(
-            has_joined=now.takes_part or rank in agreed.far,
+            has_joined=now.takes_part or rank in plan.far,
             received=received,
             source=source,
-            is_skipped=any(each.holds is HeldState.SKIPPING for each in progress),
+            is_skipped=any(member.holds is HeldState.SKIPPING for member in progress),
         )
 
     def _progress(self) -> MemberProgress:
         state = self.state
-        (batches, missed) = self._participation.counts(self.step)
-        mine = MemberProgress(
+        batches, missed = self._participation.counts(self.step)
+        progress = MemberProgress(
             holds=HeldState.TRAINED,
             can_give=self.can_give,
             step=self.step,
@@ -611,68 +642,77 @@ class Replicas:
             patience_ms=round(self.hand_over.patience_s * 1000),
             batches=batches,
             missed=missed,
-            finished=tuple(units.finished for units in self.units),
+            finished=tuple(tracker.finished for tracker in self.units),
         )
         if not isinstance(state, Entering):
-            return mine
-        return replace(mine, holds=state.holds, is_in_loop=state.is_in_loop, is_far=state.is_far)
+            return progress
+        return replace(progress, holds=state.holds, is_in_loop=state.is_in_loop, is_far=state.is_far)
 
     def _check_members(self, now: ConnectedEpoch, progress: Sequence[MemberProgress]) -> None:
         """Raise GroupBroken, StateLost or Outdated if these members must not train together."""
-        mine = progress[now.control.rank]
-        are_all_new = all(each.holds < HeldState.TRAINED for each in progress)
-        if now.epoch.is_last and are_all_new and not isinstance(self.state, Skipping):
+        local_progress = progress[now.control.rank]
+        newest_step = max(member.step for member in progress)
+        are_all_joining = all(member.holds < HeldState.TRAINED for member in progress)
+
+        if now.epoch.is_last and are_all_joining and not isinstance(self.state, Skipping):
             self.connector.end_with_others()
-            raise GroupBroken("the other replicas have not finished")
+            raise GroupBroken("a replica that seemed to have finished training was restarted")
         if is_divided(progress):
-            if mine.is_in_loop:
-                raise StateLost("the other replicas begin the program again, so this one does too")
-            raise GroupBroken("a member has to begin its program again")
+            if local_progress.is_in_loop:
+                raise StateLost("the other replicas restarted the program, so this replica must restart too")
+            raise GroupBroken("another replica must restart its program first")
         if is_overtaken(progress):
-            if mine.holds is HeldState.TRAINED:
-                raise Outdated(f"a replica has come with step {max(each.step for each in progress)}")
-            raise GroupBroken("the members that train have an older state")
-        if are_all_new and self.connector.awaits_stopped(max(each.step for each in progress)):
+            if local_progress.holds is HeldState.TRAINED:
+                raise Outdated(f"another replica joined with a newer state (step {newest_step})")
+            raise GroupBroken("the training replicas have an older state than a joining replica")
+        if are_all_joining and self.connector.awaits_stopped(newest_step):
             raise GroupBroken("a stopped replica may have a newer state")
 
     def _check_newcomers(self, now: ConnectedEpoch, step: int) -> None:
         """Ask for a new epoch if the training stands still after this meeting has begun. A process whose threads all
         hang still has its heartbeat, but it can not connect again, and is removed for that."""
         limit = TimeLimit(2 * CONNECT_S)
-        while not self.threads.leaving.wait(limit.next_turn_s()) and self.connector.met is now and self.step == step:
+        while not self.threads.leaving.wait(limit.next_turn_s()):
+            if self.connector.met is not now or self.step != step:
+                return
             if limit.is_over():
                 self.membership.renew(now.epoch.number)
                 return
 
     def _continue_from(self, source: MemberProgress | None) -> None:
         """Take part in the epoch that was met, with the state of ``source``, or else with the one here."""
-        met = self.connector.met
-        before = self.state
+        entered = self.connector.met
+        previous_state = self.state
         if source is not None:
-            self.step, self.is_late = source.step, source.holds is HeldState.TRAINED
+            self.step = source.step
+            self.is_late = source.holds is HeldState.TRAINED
             self._become(Restoring(source))
-            if not (isinstance(before, Entering) and before.is_in_loop):
+            must_load_first = isinstance(previous_state, Entering) and previous_state.is_in_loop
+            if not must_load_first:
                 self.take_part()
             step = source.step
             batches = source.batches
             missed = source.missed
         else:
-            returned = [slot for slot in met.slots if slot not in self.slots]
+            rejoined_slots = [slot for slot in entered.slots if slot not in self.slots]
             self.connector.use_met()
-            if isinstance(before, Entering):
+            if isinstance(previous_state, Entering):
                 self._become(Training())
             else:
-                for slot in returned:
-                    log.info("replica %d takes part again after step %d", slot, self.step)
+                for slot in rejoined_slots:
+                    log.info("replica %d rejoined the quorum after step %d", slot, self.step)
             step = max(self.step, self._program.steps_made())
             batches, missed = self._participation.counts(step)
-        absent = max(0, self.rules.size - len(met.present))
+
+        absent = max(0, self.rules.size - len(entered.present))
         self._report(step=step, replicas=self.rules.size, absent=absent, batches=batches, missed=missed)
         self.connector.note_taking_part(self.step)
 
     def _report(self, **changes: int) -> None:
-        self._participation = participation = replace(self._participation, **changes)
-        if (session := agent_link.current()) is not None:
+        participation = replace(self._participation, **changes)
+        self._participation = participation
+        session = agent_link.current()
+        if session is not None:
             session.send(ReplicasMet(participation))
 
 
@@ -690,7 +730,11 @@ class _Reminder:
 
 
 def _why_no_state(now: ConnectedEpoch) -> str:
-    why = b""
+    refusal = None
     with contextlib.suppress(RuntimeError):  # the store is lost, which is reported elsewhere
-        why = now.store.find(_REFUSAL) or b""
-    return f"this new replica waits for the state of the others: {why.decode() or 'they have not ended their step'}"
+        refusal = now.store.find(_REFUSAL)
+    if refusal:
+        reason = refusal.decode()
+    else:
+        reason = "they have not finished their current step"
+    return f"this joining replica is waiting for the training state from the other replicas: {reason}"

@@ -49,7 +49,10 @@ class RunStore(dist.Store):  # type: ignore[misc]
 
     def find(self, key: str) -> bytes | None:
         """Return the value of a key, None if it does not exist. Unlike ``get``, this does not wait."""
-        return next((entry.value.encode("latin-1") for entry in self._read([key])[0]), None)
+        entries, _ = self._read([key])
+        if not entries:
+            return None
+        return entries[0].value.encode("latin-1")
 
     def has_extended_api(self) -> bool:
         return True
@@ -59,66 +62,85 @@ class RunStore(dist.Store):  # type: ignore[misc]
 
     def multi_set(self, keys: list[str], values: Sequence[bytes | str]) -> None:
         pairs = zip(keys, values, strict=True)
-        txn = Txn(success=tuple(Put(key=self._prefix + key, value=_text(value)) for key, value in pairs))
-        _ask(partial(self._store.transact, txn), _REQUEST_MS)
+        puts = tuple(Put(key=self._prefix + key, value=_text(value)) for key, value in pairs)
+        _ask(partial(self._store.transact, Txn(success=puts)), _REQUEST_MS)
 
     def check(self, keys: list[str]) -> bool:
-        return len(self._read(keys)[0]) == len(keys)
+        entries, _ = self._read(keys)
+        return len(entries) == len(keys)
 
     def add(self, key: str, amount: int) -> int:
         while True:
-            found, _ = self._read([key])
-            total = (int(found[0].value or 0) if found else 0) + amount
-            if self._replace(key, found, str(total), may_repeat=False):  # it would add twice
+            entries, _ = self._read([key])
+            current = 0
+            if entries and entries[0].value:
+                current = int(entries[0].value)
+            total = current + amount
+            if self._replace(key, entries, str(total), may_repeat=False):  # it would add twice
                 return total
 
     def compare_set(self, key: str, expected: bytes | str, desired: bytes | str) -> bytes:
+        expected_text = _text(expected)
+        desired_text = _text(desired)
         while True:
-            found, _ = self._read([key])
-            if (found[0].value if found else "") != _text(expected):
-                return (found[0].value if found else _text(expected)).encode("latin-1")
-            if self._replace(key, found, _text(desired), may_repeat=True):
-                return _text(desired).encode("latin-1")
+            entries, _ = self._read([key])
+            if entries and entries[0].value != expected_text:
+                return entries[0].value.encode("latin-1")
+            if not entries and expected_text:  # torch's stores return the expected value for a missing key
+                return expected_text.encode("latin-1")
+            if self._replace(key, entries, desired_text, may_repeat=True):
+                return desired_text.encode("latin-1")
 
     def _read(self, keys: Sequence[str]) -> tuple[list[StoreEntry], int]:
         """Return the entries of those keys that exist, and a revision of the store that is not newer than these."""
         results = []
-        for first in range(0, max(1, len(keys)), MAX_TXN_OPS):
-            reads = tuple(Get(key=self._prefix + key) for key in keys[first : first + MAX_TXN_OPS])
+        for start in range(0, max(1, len(keys)), MAX_TXN_OPS):
+            reads = tuple(Get(key=self._prefix + key) for key in keys[start : start + MAX_TXN_OPS])
             results.append(_ask(partial(self._store.transact, Txn(success=reads)), _REQUEST_MS))
-        return [entry for result in results for read in result.reads for entry in read], results[0].revision
+
+        entries: list[StoreEntry] = []
+        for result in results:
+            for read in result.reads:
+                entries.extend(read)
+        return entries, results[0].revision
 
     def _replace(self, key: str, found: Sequence[StoreEntry], value: str, *, may_repeat: bool) -> bool:
         """Write the value unless the key has changed since it was ``found``, and return whether it was written."""
-        unchanged = Compare(key=self._prefix + key, mod_revision=found[0].mod_revision if found else 0)
+        revision = found[0].mod_revision if found else 0
+        unchanged = Compare(key=self._prefix + key, mod_revision=revision)
         txn = Txn(compares=(unchanged,), success=(Put(key=self._prefix + key, value=value),))
         return _ask(partial(self._store.transact, txn), _REQUEST_MS, may_repeat=may_repeat).succeeded
 
     def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:
-        self._await(keys, timeout.total_seconds() if timeout is not None else self._wait_s)
+        timeout_s = timeout.total_seconds() if timeout is not None else self._wait_s
+        self._await(keys, timeout_s)
 
     def _await(self, keys: list[str], timeout_s: float) -> list[StoreEntry]:
-        limit = TimeLimit(timeout_s, turn_s=min(max(1.0, timeout_s / _TURNS), _REQUEST_MS / 1000))
+        poll_interval_s = min(max(1.0, timeout_s / _TURNS), _REQUEST_MS / 1000)
+        limit = TimeLimit(timeout_s, turn_s=poll_interval_s)
         while True:
-            found, revision = self._read(keys)
-            if len(found) == len(keys):
-                return found
-            missing = sorted({self._prefix + key for key in keys} - {entry.key for entry in found})
+            entries, revision = self._read(keys)
+            if len(entries) == len(keys):
+                return entries
+            missing = sorted({self._prefix + key for key in keys} - {entry.key for entry in entries})
             if limit.is_over():
-                raise dist.DistStoreError(f"no process has set these keys in time: {', '.join(missing)}")
+                raise dist.DistStoreError(f"no process set these store keys in time: {', '.join(missing)}")
+
             # All keys are needed, so a change of some missing ones must come first.
             wait = partial(self._store.wait, tuple(missing[:MAX_WAIT_PREFIXES]), after_revision=revision)
-            _ask(wait, max(_LEAST_WAIT_MS, round(limit.next_turn_s() * 1000)))
+            wait_ms = max(_LEAST_WAIT_MS, round(limit.next_turn_s() * 1000))
+            _ask(wait, wait_ms)
 
 
 def _ask(request: Callable[..., _T], timeout_ms: int, *, may_repeat: bool = True) -> _T:
     """Return the store's answer. A request that has used up its time is sent once more, because this process may have
     been stopped meanwhile, and the store with it."""
-    began_s = time.monotonic()
+    start_s = time.monotonic()
     try:
         return request(timeout_ms=timeout_ms)
     except StoreError as error:
-        if may_repeat and time.monotonic() - began_s >= timeout_ms / 2000:
+        elapsed_ms = (time.monotonic() - start_s) * 1000
+        if may_repeat and elapsed_ms >= timeout_ms / 2:
             return _ask(request, timeout_ms, may_repeat=False)
         raise dist.DistNetworkError(str(error)) from error
 

@@ -83,37 +83,41 @@ class _Packer(pickle.Pickler):
         self.size = 0
         self._known: dict[int, int] = {}
 
-    def persistent_id(self, found: object) -> int | None:
-        if isinstance(found, JoinedTensors):
-            tensors = found.tensors
-            shape = (sum(each.nbytes for each in found.tensors),)
+    def persistent_id(self, obj: object) -> int | None:
+        if isinstance(obj, JoinedTensors):
+            tensors = obj.tensors
+            shape = (sum(tensor.nbytes for tensor in tensors),)
             dtype = torch.uint8
-        elif isinstance(found, torch.Tensor) and type(found) in _PLAIN and not found.is_sparse:
-            tensors = [found]
-            shape = tuple(found.shape)
-            dtype = found.dtype
+        elif isinstance(obj, torch.Tensor) and type(obj) in _PLAIN and not obj.is_sparse:
+            tensors = [obj]
+            shape = tuple(obj.shape)
+            dtype = obj.dtype
         else:  # torch pickles a sparse tensor as two dense ones
             return None
-        if id(found) not in self._known:
-            self._known[id(found)] = len(self.places)
+
+        if id(obj) not in self._known:
+            self._known[id(obj)] = len(self.places)
             self.places.append((self.size, shape, dtype))
             for tensor in tensors:
-                is_strided = tensor.is_cuda and not tensor.is_contiguous()  # a GPU may have no room for copies of those
-                self._append(bytes_of(tensor.detach().cpu() if is_strided else tensor.detach()))
-            self._append(torch.zeros(-self.size % ALIGNMENT, dtype=torch.uint8, device="cpu"))
-        return self._known[id(found)]
+                data = tensor.detach()
+                if tensor.is_cuda and not tensor.is_contiguous():  # a GPU may have no room for copies of those
+                    data = data.cpu()
+                self._append(bytes_of(data))
+            padding = -self.size % ALIGNMENT
+            self._append(torch.zeros(padding, dtype=torch.uint8, device="cpu"))
+        return self._known[id(obj)]
 
-    def reducer_override(self, found: object) -> Any:
+    def reducer_override(self, obj: object) -> Any:
         """Rebuild a wrapper such as a DTensor on the CPU, where its inner tensors arrive.
 
         If the wrapper still named a GPU, ``Tensor.to`` and so ``Optimizer.load_state_dict`` would not move its data.
         """
-        if not isinstance(found, torch.Tensor) or not found.is_cuda:
+        if not isinstance(obj, torch.Tensor) or not obj.is_cuda:
             return NotImplemented
-        match found.__reduce_ex__(pickle.HIGHEST_PROTOCOL):
-            case rebuild, (torch._utils._rebuild_wrapper_subclass as create, kind, arguments, state):
-                on_cpu = tuple(torch.device("cpu") if isinstance(each, torch.device) else each for each in arguments)
-                return rebuild, (create, kind, on_cpu, state)
+        match obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL):
+            case rebuild, (torch._utils._rebuild_wrapper_subclass as rebuild_wrapper, subclass, args, state):
+                cpu_args = tuple(torch.device("cpu") if isinstance(arg, torch.device) else arg for arg in args)
+                return rebuild, (rebuild_wrapper, subclass, cpu_args, state)
         return NotImplemented
 
     def _append(self, piece: torch.Tensor) -> None:
@@ -124,17 +128,18 @@ class _Packer(pickle.Pickler):
 
 def _blocks(pieces: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
     """Group small pieces that follow one another, and divide large ones."""
-    small: list[torch.Tensor] = []
+    small_pieces: list[torch.Tensor] = []
     for piece in pieces:
         if piece.numel() < SMALL_BYTES:
-            small.append(piece)
+            small_pieces.append(piece)
             continue
-        if small:
-            yield small
-        small = []
-        yield from ([part] for part in piece.split(LARGE_BYTES))
-    if small:
-        yield small
+        if small_pieces:
+            yield small_pieces
+        small_pieces = []
+        for chunk in piece.split(LARGE_BYTES):
+            yield [chunk]
+    if small_pieces:
+        yield small_pieces
 
 
 def _digest(secret: Secret | None, header: bytes) -> bytes:
@@ -160,7 +165,7 @@ def _wait(group: ByteLink, work: dist.Work, limit_s: float) -> None:
     except GroupBroken as error:
         if not limit.is_over():
             raise
-        raise TooSlow(f"a part of the state has not arrived within {limit_s:g} s") from error
+        raise TooSlow(f"state transfer stalled: a chunk did not arrive within {limit_s:g} s") from error
 
 
 def pack(payload: object) -> PackedObject:
@@ -180,15 +185,18 @@ def send(group: ByteLink, receiver: int, payload: object, secret: Secret | None 
         sizes = [sum(piece.numel() for piece in block) for block in blocks]
         header = pickle.dumps((packed.body, packed.places, sizes))
         header = _digest(secret, header) + header
-        first = torch.tensor([len(header)], device="cpu"), torch.frombuffer(bytearray(header), dtype=torch.uint8)
-        for block in (*([each] for each in first), *blocks):
+        length_tensor = torch.tensor([len(header)], device="cpu")
+        header_tensor = torch.frombuffer(bytearray(header), dtype=torch.uint8)
+
+        for block in ([length_tensor], [header_tensor], *blocks):
             if len(block) == 1:
-                joined = block[0]
+                chunk = block[0]
             else:
-                joined = torch.cat([piece.cpu() for piece in block])
-            _wait(group, group.start("send", [joined.cpu()], receiver, 0), PART_S)
-        receipt = torch.zeros(1, device="cpu")  # sent data may still be on its way
-        _wait(group, group.start("recv", [receipt], receiver, 0), PART_S)
+                chunk = torch.cat([piece.cpu() for piece in block])
+            _wait(group, group.start("send", [chunk.cpu()], receiver, 0), PART_S)
+
+        ack = torch.zeros(1, device="cpu")  # sent data may still be on its way
+        _wait(group, group.start("recv", [ack], receiver, 0), PART_S)
 
 
 def receive(
@@ -206,29 +214,40 @@ def receive(
 
     Raises GroupBroken, TooSlow if a part does not come, and NotLoadable. Raises NotTrusted if the sender does not know
     the secret: gloo accepts any connection."""
-    part_s = min(within_s, 2 * PART_S)  # longer than the sender, so that it finds out whom it can not reach
+    chunk_timeout_s = min(within_s, 2 * PART_S)  # longer than the sender, so that it finds out whom it can not reach
 
-    def transfer(direction: str, tensor: torch.Tensor, limit_s: float = part_s) -> torch.Tensor:
+    def transfer(direction: str, tensor: torch.Tensor, limit_s: float = chunk_timeout_s) -> torch.Tensor:
         _wait(group, group.start(direction, [tensor], sender, 0), limit_s)
         return tensor
 
-    length = int(transfer("recv", torch.zeros(1, dtype=torch.int64, device="cpu"), within_s))
-    header = as_bytes(transfer("recv", torch.empty(length, dtype=torch.uint8, device="cpu")))
-    digest = header[: len(_digest(secret, b""))]
-    header = header[len(_digest(secret, b"")) :]
+    header_length = int(transfer("recv", torch.zeros(1, dtype=torch.int64, device="cpu"), within_s))
+    header = as_bytes(transfer("recv", torch.empty(header_length, dtype=torch.uint8, device="cpu")))
+    digest_length = len(_digest(secret, b""))
+    digest = header[:digest_length]
+    header = header[digest_length:]
     if not hmac.compare_digest(digest, _digest(secret, header)):
-        raise NotTrusted("a state was sent by a process that does not know the secret of this run (secret_file)")
-    body, places, sizes = unpickling.loads(header)
-    size = sum(sizes)
+        raise NotTrusted(
+            "rejected a state from a process that does not know the secret of this run; check that all replicas use"
+            " the same secret_file"
+        )
+    body, layouts, chunk_sizes = unpickling.loads(header)
+
+    size = sum(chunk_sizes)
     if memory is None or memory.numel() < size:
         memory = torch.empty(size, dtype=torch.uint8, device="cpu")
     on_begin()
-    began_s = time.monotonic()
-    for part in memory[:size].split(sizes):
-        transfer("recv", part)
-    transfer("send", torch.zeros(1, device="cpu"))
+    start_s = time.monotonic()
+    for chunk in memory[:size].split(chunk_sizes):
+        transfer("recv", chunk)
+    transfer("send", torch.zeros(1, device="cpu"))  # the acknowledgement
     if what:
-        log.debug("received %d bytes from another replica in %.2f s: %s", size, time.monotonic() - began_s, what)
-    tensors = (memory[at : at + math.prod(shape) * kind.itemsize].view(kind).view(shape) for at, shape, kind in places)
-    # Programs keep small tensors, but not all the memory.
-    return unpickling.loads(body, [each.clone() if each.nbytes < SMALL_BYTES else each for each in tensors])
+        log.debug("received %d bytes from another replica in %.2f s: %s", size, time.monotonic() - start_s, what)
+
+    tensors = []
+    for offset, shape, dtype in layouts:
+        nbytes = math.prod(shape) * dtype.itemsize
+        tensor = memory[offset : offset + nbytes].view(dtype).view(shape)
+        if tensor.nbytes < SMALL_BYTES:  # programs keep small tensors, but not all the memory
+            tensor = tensor.clone()
+        tensors.append(tensor)
+    return unpickling.loads(body, tensors)

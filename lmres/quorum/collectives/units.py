@@ -69,12 +69,13 @@ class ProgramPresence:
     def replaced(self) -> Iterator[bool]:
         """Keep the program outside. Gives False if that is not possible now."""
         with self._changed:
-            is_possible = not self._inside and not self._is_replaced
-            self._is_replaced = self._is_replaced or is_possible
+            acquired = not self._inside and not self._is_replaced
+            if acquired:
+                self._is_replaced = True
         try:
-            yield is_possible
+            yield acquired
         finally:
-            if is_possible:
+            if acquired:
                 with self._changed:
                     self._is_replaced = False
                     self._changed.notify_all()
@@ -112,7 +113,8 @@ class Units:
 
     def continue_after(self, unit: int) -> None:
         """Count this unit and all earlier ones as finished, because other replicas have finished them."""
-        self.begun = self.finished = unit
+        self.begun = unit
+        self.finished = unit
 
     def begin(self, writes: list[torch.Tensor]) -> None:
         self.begun += 1
@@ -127,7 +129,12 @@ class Units:
                     attempt()
                     self._end()
                 except GroupBroken as error:
-                    log.debug("unit %d of group %d was interrupted: %s", self.begun, self.group, error)
+                    log.debug(
+                        "collective %d of process group %d was interrupted; reconfiguring the quorum: %s",
+                        self.begun,
+                        self.group,
+                        error,
+                    )
                     self._replicas.meet_within_step()
                 except Exception:  # gloo refuses the collective or a monitored barrier times out, on all replicas alike
                     self.begun = self.finished
@@ -141,14 +148,15 @@ class Units:
 
     def result(self) -> list[torch.Tensor]:
         """Return the result of the last finished unit, in the host's memory."""
-        return [each.values() for each in self._kept]
+        return [host_copy.values() for host_copy in self._kept]
 
     def take(self, results: Sequence[torch.Tensor]) -> None:
         """Finish the unit that has begun with the result of another replica. Any thread may call it. The GPU has
         computed the inputs, or the other replica could not have finished. Later work may wait for another rank."""
-        with aside(self.writes[0].device) if self.writes else nullcontext():
-            for written, result in zip(self.writes, results, strict=True):
-                overwrite(written, result)
+        stream_context = aside(self.writes[0].device) if self.writes else nullcontext()
+        with stream_context:
+            for output, result in zip(self.writes, results, strict=True):
+                overwrite(output, result)
             self._end()
             self._keep()
             self.result()
@@ -157,12 +165,12 @@ class Units:
         """Copy the result: a replica that lacks it may ask for it until the next unit is finished.
 
         The copy is in the host's memory. A GPU may wait for another rank of this replica, which waits for that one."""
-        memories: Sequence[torch.Tensor | None] = self.result()
+        buffers: Sequence[torch.Tensor | None] = self.result()
         self._kept = []
-        if _kinds(memories) != _kinds(self.writes):
-            memories = [None] * len(self.writes)
-        self._kept = [HostCopy(*pair) for pair in zip(self.writes, memories, strict=True)]
+        if _kinds(buffers) != _kinds(self.writes):
+            buffers = [None] * len(self.writes)
+        self._kept = [HostCopy(output, buffer) for output, buffer in zip(self.writes, buffers, strict=True)]
 
 
 def _kinds(tensors: Sequence[torch.Tensor]) -> list[tuple[object, ...]]:
-    return [(each.shape, each.dtype, each.layout) for each in tensors]
+    return [(tensor.shape, tensor.dtype, tensor.layout) for tensor in tensors]

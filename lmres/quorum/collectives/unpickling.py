@@ -80,9 +80,10 @@ def loads(data: bytes, tensors: Sequence[torch.Tensor] = ()) -> Any:
 
 
 def _refusal(name: str, why: str) -> NotLoadable:
+    short_name = name.rsplit(".", maxsplit=1)[-1]
     return NotLoadable(
-        f"the state from another replica holds {name}, which is not loaded: {why}. Use tensors and plain values in its"
-        f" place, or allow it in the program with torch.serialization.add_safe_globals([{name.rpartition('.')[2]}])"
+        f"refusing to unpickle {name} in the state from another replica: {why}. Use tensors and plain values instead,"
+        f" or allow it in the program with torch.serialization.add_safe_globals([{short_name}])"
     )
 
 
@@ -90,7 +91,9 @@ def _name_of(found: Any) -> str:
     if type(found) is _Name:
         return found.text
     named = found if isinstance(found, _CODE) else type(found)
-    return f"{getattr(named, '__module__', '')}.{getattr(named, '__qualname__', named.__name__)}"
+    module = getattr(named, "__module__", "")
+    qualname = getattr(named, "__qualname__", named.__name__)
+    return f"{module}.{qualname}"
 
 
 @dataclasses.dataclass(frozen=True, slots=True, eq=False)
@@ -109,10 +112,10 @@ class _Memo(dict[int, Any]):
         self.untaken: collections.Counter[_Name] = collections.Counter()
 
     def __getitem__(self, index: int) -> Any:
-        found = super().__getitem__(index)
-        if type(found) is _Name:
-            self.untaken[found] += 1
-        return found
+        value = super().__getitem__(index)
+        if type(value) is _Name:
+            self.untaken[value] += 1
+        return value
 
     def take(self, name: _Name) -> Any:
         self.untaken[name] -= 1
@@ -128,35 +131,36 @@ class _Unpickler(pickle._Unpickler):
         super().__init__(io.BytesIO(data))
         self.memo = _Memo()
         self._tensors = tensors
-        self._by_program = {id(each) for each in _safe_globals() if not _name_of(each).startswith("torch.")}
+        self._by_program = {id(obj) for obj in _safe_globals() if not _name_of(obj).startswith("torch.")}
         self._allowed: set[int] = set()
         self._made: dict[int, Any] = {}  # only these objects may get a state; all others belong to the process
         self._plain: set[int] = set()
 
     def result(self) -> Any:
-        found = self.load()
-        for name in +self.memo.untaken:
-            raise _refusal(name.text, "the program would call this class or function")
-        return found
+        loaded = self.load()
+        for name, count in self.memo.untaken.items():
+            if count > 0:
+                raise _refusal(name.text, "the program would call this class or function")
+        return loaded
 
     def persistent_load(self, index: Any) -> torch.Tensor:
         if type(index) is not int:
-            raise pickle.UnpicklingError("the index of a tensor is no number")
+            raise pickle.UnpicklingError("malformed state from another replica: a tensor index is not an integer")
         return self._tensors[index]
 
     def find_class(self, module: str, name: str) -> Any:
         if (module, name) == ("torch.storage", "_load_from_bytes"):
-            found: Any = _storage
+            resolved: Any = _storage
         else:
-            found = _lookup(module, name)
-            if isinstance(found, _CONSTANTS):
-                return found
-            if not _is_allowed(found):
-                found = _Name(f"{module}.{name}", found)
-                self.memo.untaken[found] += 1
-                return found
-        self._allowed.add(id(found))
-        return found
+            resolved = _lookup(module, name)
+            if isinstance(resolved, _CONSTANTS):
+                return resolved
+            if not _is_allowed(resolved):
+                placeholder = _Name(f"{module}.{name}", resolved)
+                self.memo.untaken[placeholder] += 1
+                return placeholder
+        self._allowed.add(id(resolved))
+        return resolved
 
     # -- calls ---------------------------------------------------------------------------------------------------------
 
@@ -166,14 +170,17 @@ class _Unpickler(pickle._Unpickler):
         if type(function) is _Name:
             self.stack.append(self._reduced(function, args))
             return
+
         if function is torch._tensor._rebuild_from_type_v2:  # it calls its first argument
-            self._check_call(args[0], args)
-            if args[0] is function or not isinstance(args[0], types.FunctionType):
-                raise _refusal(_name_of(args[0]), "it does not rebuild a tensor")
+            rebuild = args[0]
+            self._check_call(rebuild, args)
+            if rebuild is function or not isinstance(rebuild, types.FunctionType):
+                raise _refusal(_name_of(rebuild), "it does not rebuild a tensor")
         elif _is_numpy(function, "_reconstruct") and type(args[0]) is _Name and _is_numpy(args[0].target, "ndarray"):
             args = (self.memo.take(args[0]), *args[1:])  # never a value: called with a buffer, it would forge pointers
         elif _is_numpy(function, "dtype"):
             args = (args[0], False, True)  # a copy, or its state would change the dtype for the whole process
+
         self._check_call(function, args)
         self._push(function(*args))
 
@@ -186,19 +193,19 @@ class _Unpickler(pickle._Unpickler):
         self._new(self._arguments(), dict(kwargs))
 
     def _new(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        kind = self.stack.pop()
-        if type(kind) is _Name:
-            self.stack.append(self._allocate(kind, args, has_keywords=bool(kwargs)))
+        cls = self.stack.pop()
+        if type(cls) is _Name:
+            self.stack.append(self._allocate(cls, args, has_keywords=bool(kwargs)))
         else:
-            self._check_call(kind, args)
-            if _is_numpy(kind, "dtype"):
-                raise pickle.UnpicklingError("NumPy does not pickle a dtype in this way")
-            self._push(kind.__new__(kind, *args, **kwargs))
+            self._check_call(cls, args)
+            if _is_numpy(cls, "dtype"):
+                raise pickle.UnpicklingError("malformed state from another replica: unexpected NumPy dtype encoding")
+            self._push(cls.__new__(cls, *args, **kwargs))
 
     def _arguments(self) -> tuple[Any, ...]:
         args = self.stack.pop()
         if type(args) is not tuple:
-            raise pickle.UnpicklingError("the arguments of a call are no tuple")
+            raise pickle.UnpicklingError("malformed state from another replica: call arguments are not a tuple")
         return args
 
     def _push(self, made: Any) -> None:
@@ -209,8 +216,9 @@ class _Unpickler(pickle._Unpickler):
     def _check_call(self, function: Any, args: tuple[Any, ...]) -> None:
         if id(function) not in self._allowed:
             raise _refusal(_name_of(function), "it would be called")
-        for name in (arg for arg in args if type(arg) is _Name):
-            raise _refusal(name.text, f"{_name_of(function)} would use it")
+        for arg in args:
+            if type(arg) is _Name:
+                raise _refusal(arg.text, f"{_name_of(function)} would use it")
         if function is collections.Counter and [type(arg) for arg in args] == [dict]:
             return  # it only copies the items
         if id(function) not in self._by_program:
@@ -218,71 +226,84 @@ class _Unpickler(pickle._Unpickler):
 
     def _check_arguments(self, args: Any) -> None:
         """Refuse objects of plain classes at any depth, because the receiver might call their methods."""
-        waiting = [args]
+        pending = [args]
         seen = set()
-        while waiting and self._plain:
-            found = waiting.pop()
-            if id(found) in self._plain and not _is_of_dtensor(type(found)):
-                raise _refusal(_name_of(found), "it is inside of an object that would call its methods")
-            if id(found) not in seen and not issubclass(type(found), _CODE):
-                seen.add(id(found))
-                waiting += gc.get_referents(found)
+        while pending and self._plain:
+            value = pending.pop()
+            if id(value) in self._plain and not _is_of_dtensor(type(value)):
+                raise _refusal(_name_of(value), "it is inside an object that would call its methods")
+            if id(value) not in seen and not issubclass(type(value), _CODE):
+                seen.add(id(value))
+                pending += gc.get_referents(value)
 
     # -- plain classes -------------------------------------------------------------------------------------------------
 
     def _reduced(self, name: _Name, args: tuple[Any, ...]) -> Any:
         """Return the result of a call that is not allowed, if it is known without the call."""
         target = name.target
-        first = args[0] if args else None
-        if target is getattr and len(args) == 2 and type(first) is _Name and isinstance(first.target, enum.EnumMeta):
+        first_arg = args[0] if args else None
+        if (
+            target is getattr
+            and len(args) == 2
+            and type(first_arg) is _Name
+            and isinstance(first_arg.target, enum.EnumMeta)
+        ):
+            member_name = args[1]
             self.memo.take(name)
-            self._check_arguments(args[1])
-            return self.memo.take(first).__members__[args[1]]
+            self._check_arguments(member_name)
+            return self.memo.take(first_arg).__members__[member_name]
         if isinstance(target, enum.EnumMeta) and len(args) == 1:
-            self._check_arguments(first)
-            return _member(self.memo.take(name), first)
-        if target is getattr(copyreg, "__newobj__") and type(first) is _Name:  # noqa: B009
+            self._check_arguments(first_arg)
+            return _member(self.memo.take(name), first_arg)
+        if target is getattr(copyreg, "__newobj__") and type(first_arg) is _Name:  # noqa: B009
             self.memo.take(name)
-            return self._allocate(first, args[1:])
+            return self._allocate(first_arg, args[1:])
         if isinstance(target, type) and not args and target.__reduce__ in _EMPTY_CALLS:
             return self._allocate(name, ())
         raise _refusal(name.text, "it would be called")
 
     def _allocate(self, name: _Name, args: tuple[Any, ...], *, has_keywords: bool = False) -> Any:
-        kind = self.memo.take(name)
-        if not isinstance(kind, type) or kind is _Name:
-            raise _refusal(name.text, "it is no plain class")
-        if method := _method_that_would_run(kind):
+        cls = self.memo.take(name)
+        if not isinstance(cls, type) or cls is _Name:
+            raise _refusal(name.text, "it is not a plain class")
+        method = _method_that_would_run(cls)
+        if method:
             raise _refusal(name.text, f"its {method} would run")
-        base: Any = _base_of(kind)
-        args = (args,) if base is tuple and hasattr(kind, "_fields") else args
-        if not has_keywords and [type(arg) for arg in args] == [base] * (base in _VALUES):
+
+        base: Any = _base_of(cls)
+        is_namedtuple = base is tuple and hasattr(cls, "_fields")
+        if is_namedtuple:
+            args = (args,)
+        expected_types = [base] if base in _VALUES else []
+        if not has_keywords and [type(arg) for arg in args] == expected_types:
             with contextlib.suppress(TypeError):  # a class that is written in C needs its own ``__new__``
-                made = base.__new__(kind, *args)
-                self._made[id(made)] = made
-                self._plain.add(id(made))
-                return made
+                instance = base.__new__(cls, *args)
+                self._made[id(instance)] = instance
+                self._plain.add(id(instance))
+                return instance
         raise _refusal(name.text, "its __new__ would run")
 
     # -- contents ------------------------------------------------------------------------------------------------------
 
     def load_build(self) -> None:
         state = self.stack.pop()
-        made = self.stack[-1]
-        kind = type(made)
-        if id(made) not in self._made:
-            raise _refusal(_name_of(made), "it would be changed")
-        setstate = getattr(kind, "__setstate__", None)
+        instance = self.stack[-1]
+        cls = type(instance)
+        if id(instance) not in self._made:
+            raise _refusal(_name_of(instance), "it would be changed")
+
+        setstate = getattr(cls, "__setstate__", None)
         if setstate is None:
-            _set_attributes(made, state)
+            _set_attributes(instance, state)
         elif setstate is _DATACLASS_SETSTATE and type(state) is list:
-            _set_attributes(made, dict(zip((field.name for field in dataclasses.fields(kind)), state, strict=True)))
-        elif id(made) in self._plain:
-            raise _refusal(_name_of(made), "its __setstate__ would run")
-        elif not _has_pointers(made, state):
-            if id(kind) not in self._by_program:
+            field_names = (field.name for field in dataclasses.fields(cls))
+            _set_attributes(instance, dict(zip(field_names, state, strict=True)))
+        elif id(instance) in self._plain:
+            raise _refusal(_name_of(instance), "its __setstate__ would run")
+        elif not _has_pointers(instance, state):
+            if id(cls) not in self._by_program:
                 self._check_arguments(state)
-            setstate(made, state)
+            setstate(instance, state)
 
     def load_append(self) -> None:
         self._extend([self.stack.pop()])
@@ -292,7 +313,8 @@ class _Unpickler(pickle._Unpickler):
 
     def load_setitem(self) -> None:
         value = self.stack.pop()
-        self._update([self.stack.pop(), value])
+        key = self.stack.pop()
+        self._update([key, value])
 
     def load_setitems(self) -> None:
         self._update(self.pop_mark())
@@ -305,51 +327,57 @@ class _Unpickler(pickle._Unpickler):
         self._container(list, collections.deque).extend(self.stack[-1], items)
 
     def _update(self, items: list[Any]) -> None:
-        kind = self._container(dict)
+        cls = self._container(dict)
         for key, value in zip(items[::2], items[1::2], strict=True):
-            kind.__setitem__(self.stack[-1], key, value)
+            cls.__setitem__(self.stack[-1], key, value)
 
     def _container(self, *kinds: type) -> Any:
         """Return the class whose methods fill the object on top of the stack."""
-        found = self.stack[-1]
-        if id(type(found)) not in self._by_program and not issubclass(type(found), kinds):
-            raise _refusal(_name_of(found), "its methods would run to fill it")
-        if id(found) in self._plain:
-            return _base_of(type(found))
-        return type(found)
+        container = self.stack[-1]
+        if id(type(container)) not in self._by_program and not issubclass(type(container), kinds):
+            raise _refusal(_name_of(container), "its methods would run to fill it")
+        if id(container) in self._plain:
+            return _base_of(type(container))
+        return type(container)
 
     def _load_unused(self) -> None:
-        raise pickle.UnpicklingError("the state from another replica has an instruction that lmres never sends")
+        raise pickle.UnpicklingError("malformed state from another replica: a pickle opcode that lmres never sends")
 
 
-for _code in ("REDUCE", "NEWOBJ", "NEWOBJ_EX", "BUILD", "APPEND", "APPENDS", "SETITEM", "SETITEMS", "ADDITEMS"):
-    _Unpickler.dispatch[getattr(pickle, _code)[0]] = getattr(_Unpickler, f"load_{_code.lower()}")
-for _code in ("INST", "OBJ", "EXT1", "EXT2", "EXT4", "READONLY_BUFFER"):
-    _Unpickler.dispatch[getattr(pickle, _code)[0]] = _Unpickler._load_unused
+for _opname in ("REDUCE", "NEWOBJ", "NEWOBJ_EX", "BUILD", "APPEND", "APPENDS", "SETITEM", "SETITEMS", "ADDITEMS"):
+    _Unpickler.dispatch[ord(getattr(pickle, _opname))] = getattr(_Unpickler, f"load_{_opname.lower()}")
+for _opname in ("INST", "OBJ", "EXT1", "EXT2", "EXT4", "READONLY_BUFFER"):
+    _Unpickler.dispatch[ord(getattr(pickle, _opname))] = _Unpickler._load_unused
 
 
 def _lookup(module: str, name: str) -> Any:
     """Return what has this name. No ``__getattr__`` is asked, since it might import a module."""
-    for known in _IMPORTED:
-        if module not in sys.modules and f"{module}.".startswith(f"{known}."):
-            importlib.import_module(known)
-    found: Any = sys.modules.get(module)
+    for importable in _IMPORTED:
+        if module not in sys.modules and f"{module}.".startswith(f"{importable}."):
+            importlib.import_module(importable)
+
+    resolved: Any = sys.modules.get(module)
     for part in name.removeprefix("torch.").split("."):
-        if not isinstance(found, type | types.ModuleType) or part not in vars(found):
+        if not isinstance(resolved, type | types.ModuleType) or part not in vars(resolved):
             raise _refusal(f"{module}.{name}", "this process has not imported or defined it yet")
-        found = vars(found)[part]
-    return found
+        resolved = vars(resolved)[part]
+    return resolved
 
 
 def _is_allowed(found: Any) -> bool:
-    spaces = ((vars(sys.modules[module]), names) for module, names in _ALLOWED.items() if module in sys.modules)
-    if any(name in space and space[name] is found for space, names in spaces for name in names.split()):
-        return True
-    return any(found is each for each in _safe_globals())
+    for module, names in _ALLOWED.items():
+        if module not in sys.modules:
+            continue
+        namespace = vars(sys.modules[module])
+        for name in names.split():
+            if name in namespace and namespace[name] is found:
+                return True
+    return any(found is safe_global for safe_global in _safe_globals())
 
 
 def _safe_globals() -> list[Any]:
-    return [each[0] if isinstance(each, tuple) else each for each in torch.serialization.get_safe_globals()]
+    # An entry is an object, or a pair of an object and its name.
+    return [entry[0] if isinstance(entry, tuple) else entry for entry in torch.serialization.get_safe_globals()]
 
 
 def _is_numpy(found: Any, name: str) -> bool:
@@ -382,24 +410,38 @@ def _base_of(kind: type) -> type:
 
 def _method_that_would_run(kind: type) -> str:
     """Return a method that Python calls by itself, or that loading needs; empty if the class is plain."""
-    own = {name: value for each in reversed(kind.__mro__) if each not in _BASES for name, value in vars(each).items()}
-    sources = {getattr(getattr(own.get(name), "__code__", None), "co_filename", "") for name in ("__hash__", "__eq__")}
-    if dataclasses.is_dataclass(kind) and sources == {"<string>"}:  # ``dataclass`` has written both
-        del own["__hash__"]
-    if own.get("__setstate__") is _DATACLASS_SETSTATE:
-        own.pop("__setstate__", None)
-    return next((name for name in ("__setstate__", "__del__", "__hash__", "__getattribute__") if own.get(name)), "")
+    attributes: dict[str, Any] = {}
+    for base in reversed(kind.__mro__):
+        if base not in _BASES:
+            attributes.update(vars(base))
+
+    source_files = set()
+    for name in ("__hash__", "__eq__"):
+        code = getattr(attributes.get(name), "__code__", None)
+        source_files.add(getattr(code, "co_filename", ""))
+    if dataclasses.is_dataclass(kind) and source_files == {"<string>"}:  # ``dataclass`` has written both
+        del attributes["__hash__"]
+    if attributes.get("__setstate__") is _DATACLASS_SETSTATE:
+        attributes.pop("__setstate__", None)
+
+    for name in ("__setstate__", "__del__", "__hash__", "__getattribute__"):
+        if attributes.get(name):
+            return name
+    return ""
 
 
 def _set_attributes(made: Any, state: Any) -> None:
     """Write into slots and ``__dict__``, past properties and ``__setattr__``."""
-    for part in state if type(state) is tuple else (state,):
-        for name, value in dict.items({} if part is None else part):
+    attribute_dicts = state if type(state) is tuple else (state,)
+    for attributes in attribute_dicts:
+        if attributes is None:
+            continue
+        for name, value in dict.items(attributes):
             if type(name) is not str:
-                raise pickle.UnpicklingError("the name of an attribute is no text")
-            slot = next((vars(each)[name] for each in type(made).__mro__ if name in vars(each)), None)
-            if isinstance(slot, types.MemberDescriptorType):
-                slot.__set__(made, value)
+                raise pickle.UnpicklingError("malformed state from another replica: an attribute name is not a string")
+            descriptor = next((vars(base)[name] for base in type(made).__mro__ if name in vars(base)), None)
+            if isinstance(descriptor, types.MemberDescriptorType):
+                descriptor.__set__(made, value)
             else:
                 object.__getattribute__(made, "__dict__")[sys.intern(name)] = value
 
@@ -411,13 +453,16 @@ def _has_pointers(made: Any, state: Any) -> bool:
         return False
     if made.kind == "O":
         return True
-    waiting = [made, state]
+
+    pending = [made, state]
     seen = set()
-    while waiting:
-        found = waiting.pop()
-        if isinstance(found, numpy.dtype) and found.hasobject:
-            raise NotLoadable("the state from another replica holds a NumPy record with objects: use a list instead")
-        if isinstance(found, tuple | list | dict) and id(found) not in seen:
-            seen.add(id(found))
-            waiting += gc.get_referents(found)
+    while pending:
+        value = pending.pop()
+        if isinstance(value, numpy.dtype) and value.hasobject:
+            raise NotLoadable(
+                "refusing to unpickle a NumPy record with objects in the state from another replica; use a list instead"
+            )
+        if isinstance(value, tuple | list | dict) and id(value) not in seen:
+            seen.add(id(value))
+            pending += gc.get_referents(value)
     return False

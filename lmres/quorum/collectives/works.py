@@ -19,9 +19,9 @@ class FutureWork(Work):
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         if timeout and self._on_timeout is not None and not self.future.done():  # for torch, 0 is no limit
-            has_ended = threading.Event()
-            self.future.add_done_callback(lambda _: has_ended.set())
-            if not has_ended.wait(timeout.total_seconds()):
+            completed = threading.Event()
+            self.future.add_done_callback(lambda _: completed.set())
+            if not completed.wait(timeout.total_seconds()):
                 self._on_timeout(timeout.total_seconds())
         self.future.wait()
         return True
@@ -41,7 +41,8 @@ class LaterWork(FutureWork):
     finishes the unit, None if another call does."""
 
     def __init__(self, result: Iterable[torch.Tensor] = (), finish: Callable[[], None] | None = None) -> None:
-        super().__init__(torch.futures.Future(devices=list({tensor.device for tensor in result if tensor.is_cuda})))
+        devices = {tensor.device for tensor in result if tensor.is_cuda}
+        super().__init__(torch.futures.Future(devices=list(devices)))
         self._finish = finish
 
     def wait(self, timeout: timedelta | None = None) -> bool:

@@ -35,7 +35,16 @@ from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken, as_wait
 from lmres.quorum.collectives.reconfigure import ConnectedEpoch
 from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.collectives.torch_store import RunStore
-from lmres.quorum.corruption.vote import REPLAY_SHARE, STATE_SHARE, Ballot, RankRemoval, interval_for, leaving, tally
+from lmres.quorum.corruption.vote import (
+    REPLAY_SHARE,
+    STATE_SHARE,
+    Ballot,
+    RankRemoval,
+    Tally,
+    interval_for,
+    leaving,
+    tally,
+)
 from lmres.quorum.epoch import has_lost
 from lmres.system.time_limit import TimeLimit
 from lmres.system.torch_names import describe
@@ -72,6 +81,10 @@ class _Check:
     changes: ProgramChanges | None = field(default=None, compare=False, repr=False)
 
     @property
+    def is_replay(self) -> bool:
+        return bool(self.what)
+
+    @property
     def subject(self) -> str:
         return part_name(self.what) if self.what else STATE
 
@@ -97,9 +110,10 @@ class LaneExchange:
     def start(self, row: Sequence[int]) -> None:
         self.over = threading.Event()
         self.rows = {}
-        now = self._replicas.connector.now
-        mine = torch.tensor(row, dtype=torch.int64, device="cpu")
-        self._replicas.threads.start(functools.partial(self._gather, now, mine, self.over, self.rows), "lmres-compare")
+        active_epoch = self._replicas.connector.now
+        local_row = torch.tensor(row, dtype=torch.int64, device="cpu")
+        gather = functools.partial(self._gather, active_epoch, local_row, self.over, self.rows)
+        self._replicas.threads.start(gather, "lmres-compare")
 
     def _gather(self, now: ConnectedEpoch, mine: torch.Tensor, over: threading.Event, found: _Numbers) -> None:
         connector = self._replicas.connector
@@ -109,20 +123,23 @@ class LaneExchange:
                 self._drop()
                 self._connected_in = now
                 self._group = connector.connect(now, "compare", now.present)
-            if (group := self._group) is not None:
-                rows = [torch.zeros_like(mine) for _ in range(group.size)]
-                work = group.start("allgather", [rows], [mine])
-                while not work.is_completed():  # ``wait`` would count as progress, and could hide a hang
-                    has_ended = connector.now is not now or has_lost(now.epoch, connector.newest.epoch)
-                    if group.is_broken or has_ended or is_leaving():
-                        group.cut()
-                        break
-                    with contextlib.suppress(RuntimeError):  # not over yet; ``wait`` below raises a real error
-                        work.wait(_POLL)
-                group.wait([work])
-                found.update({slot: row.tolist() for slot, row in zip(now.slots, rows, strict=True)})
+            group = self._group
+            if group is None:
+                return
+
+            rows = [torch.zeros_like(mine) for _ in range(group.size)]
+            work = group.start("allgather", [rows], [mine])
+            while not work.is_completed():  # ``wait`` would count as progress, and could hide a hang
+                has_epoch_ended = connector.now is not now or has_lost(now.epoch, connector.newest.epoch)
+                if group.is_broken or has_epoch_ended or is_leaving():
+                    group.cut()
+                    break
+                with contextlib.suppress(RuntimeError):  # not over yet; ``wait`` below raises a real error
+                    work.wait(_POLL)
+            group.wait([work])
+            found.update({slot: row.tolist() for slot, row in zip(now.slots, rows, strict=True)})
         except (GroupBroken, RuntimeError) as error:
-            log.debug("a comparison in epoch %d was interrupted: %s", now.epoch.number, error)
+            log.debug("skipping an interrupted corruption check in membership epoch %d: %s", now.epoch.number, error)
             self._drop()
         finally:
             over.set()
@@ -152,41 +169,47 @@ class _Pace:
 
     def start_replays(self, engine: ReplicaEngine, tell: Callable[..., None]) -> None:
         if self._fixed:
-            every = self._least
+            interval = self._least
         else:
-            every = interval_for(0.0, 1.0, 1.0, self._least)
-        self._player = engine.start_replays(every * self._round, tell)
+            interval = interval_for(cost_s=0.0, step_s=1.0, share=1.0, least=self._least)
+        self._player = engine.start_replays(interval * self._round, tell)
 
     def is_due(self, step: int) -> bool:
         if self._since is None:
             self._since = step, time.perf_counter()
-        is_fixed = self._fixed > 0 and step % self._least == 0
-        return is_fixed or step % (self._replicas.compares_every * self._round) == 0
+        if self._fixed > 0 and step % self._least == 0:
+            return True
+        return step % (self._replicas.compares_every * self._round) == 0
 
     def wanted(self, step: int, now_s: float, snapshot_interval: int | None) -> tuple[int, int]:
         """Return the intervals of comparisons and of replays that this rank can afford, 0 if it does not know yet."""
         if self._fixed:
             return self._fixed, 0
-        (then, then_s), self._since = self._since or (step, now_s), (step, now_s)
-        if then == step:
+
+        previous_step, previous_s = self._since or (step, now_s)
+        self._since = step, now_s
+        if previous_step == step:
             return 0, 0
         if self._player is not None:  # most spans have no replay
             self._replay_s = max(self._player.take_spent_s(), FADES * self._replay_s)
-        round_s = (now_s - then_s) / (step - then) * self._round
-        if snapshot_interval is None:
-            least = self._least
-        else:
-            least = min(self._least, snapshot_interval)
-        every = interval_for(min(self.compared_s, default=0.0), round_s, STATE_SHARE * self._budget, least)
-        return every, interval_for(self._replay_s, round_s, REPLAY_SHARE * self._budget, self._least)
+        step_s = (now_s - previous_s) / (step - previous_step)
+        sync_period_s = step_s * self._round
+
+        min_interval = self._least
+        if snapshot_interval is not None:
+            min_interval = min(min_interval, snapshot_interval)
+        compare_s = min(self.compared_s, default=0.0)
+        compare_interval = interval_for(compare_s, sync_period_s, STATE_SHARE * self._budget, min_interval)
+        replay_interval = interval_for(self._replay_s, sync_period_s, REPLAY_SHARE * self._budget, self._least)
+        return compare_interval, replay_interval
 
     def agree(self, rows: Collection[_Row]) -> None:
         """Take the shortest intervals that a rank asks for: the costs of the others include their wait for it."""
-        every = min((row.every for row in rows if row.every), default=self._replicas.compares_every)
-        self._replicas.compare_every(every)
-        replays = min((row.replays for row in rows if row.replays), default=0)
-        if replays and self._player is not None:
-            self._player.play_every(max(replays, every) * self._round)
+        compare_interval = min((row.every for row in rows if row.every), default=self._replicas.compares_every)
+        self._replicas.compare_every(compare_interval)
+        replay_interval = min((row.replays for row in rows if row.replays), default=0)
+        if replay_interval and self._player is not None:
+            self._player.play_every(max(replay_interval, compare_interval) * self._round)
 
 
 class _Removals:
@@ -196,14 +219,15 @@ class _Removals:
         self._store = store
         self._key = key
         self._node_id = os.environ["LMRES_NODE_ID"]
-        noted = json.loads(store.find(key) or "{}")
-        self._removals = {subject: RankRemoval(*removal) for subject, removal in noted.items()}
+        stored = json.loads(store.find(key) or "{}")
+        self._removals = {subject: RankRemoval(*removal) for subject, removal in stored.items()}
 
     def excuse(self, check: _Check) -> bool:
         return check.subject in self._removals and self._removals[check.subject].excuses(self._node_id)
 
     def add(self, check: _Check, *, is_accused: bool) -> None:
-        self._removals[check.subject] = RankRemoval(check.step, self._node_id if is_accused else "")
+        accused_node = self._node_id if is_accused else ""
+        self._removals[check.subject] = RankRemoval(check.step, accused_node)
         self.store()
 
     def clear(self, check: _Check) -> bool:
@@ -217,7 +241,11 @@ class _Removals:
         try:
             self._store.set(self._key, json.dumps(dict(self._removals)))
         except RuntimeError as error:
-            log.warning("later workers of this rank will not know whether it has differed from the others: %s", error)
+            log.warning(
+                "failed to store the result of this rank's corruption check; a restarted worker will not know whether"
+                " the rank differed from the other replicas: %s",
+                error,
+            )
 
 
 class CorruptionSearch:
@@ -245,11 +273,11 @@ class CorruptionSearch:
         self._policy = policy
         self._leave = leave
         self._averaged = averaged
-        if policy.checkpoint.enabled and averaged is None:
-            every = policy.checkpoint.interval_steps
-        else:
-            every = 0
-        self._pace = _Pace(policy, replicas, every if isinstance(every, int) else 0)
+
+        fixed_interval = 0
+        if policy.checkpoint.enabled and averaged is None and isinstance(policy.checkpoint.interval_steps, int):
+            fixed_interval = policy.checkpoint.interval_steps
+        self._pace = _Pace(policy, replicas, fixed_interval)
         self._removals = _Removals(program, f"removed/{self._rank(replicas.membership.me.slot)}")
         self._exchange = LaneExchange(replicas)
         self._open: tuple[_Check, _Check] | None = None
@@ -273,9 +301,9 @@ class CorruptionSearch:
 
     def _is_news(self, subject: str, finding: str) -> bool:
         """Note a finding as reported, and return whether it was not before."""
-        is_news = (subject, finding) not in self._reported
+        is_new = (subject, finding) not in self._reported
         self._reported.add((subject, finding))
-        return is_news
+        return is_new
 
     def at_boundary(self, step: int) -> None:
         """Compare if that is due. ``step`` steps are over."""
@@ -295,23 +323,29 @@ class CorruptionSearch:
         engine = self._engine
         if self._open is not None or step <= self._compared_step or not engine.has_stepped:
             return
-        began_s = time.perf_counter()
+
+        start_s = time.perf_counter()
         # Without protection this replica could heal no other one, and its steps may not be those of the others.
-        is_able = engine.is_protected and len(self._replicas.slots) > 1
-        if is_able:
+        can_compare = engine.is_protected and len(self._replicas.slots) > 1
+        if can_compare:
             checks = (self._state(step), self._replay())
         else:
             checks = (_Check(), _Check())
-        can_go_back = 0 <= engine.saved_step <= (self._agreed_step or 0)
-        row = _Row(step, *self._pace.wanted(step, began_s, engine.snapshot_interval), can_go_back)
+
+        can_roll_back = 0 <= engine.saved_step <= (self._agreed_step or 0)
+        compare_interval, replay_interval = self._pace.wanted(step, start_s, engine.snapshot_interval)
+        header = _Row(step, compare_interval, replay_interval, can_roll_back)
         ballots = map(self._ballot, checks)
-        self._exchange.start([*row, *itertools.chain(*ballots)])
+        self._exchange.start([*header, *itertools.chain(*ballots)])
         self._open = checks
         self._compared_step = step
-        is_in_time = self._finish(wait_s)
-        self._wait_s = WAIT_S if is_in_time else self._wait_s / 2  # the program may keep its ranks apart each time
-        if is_able and len(self._states) > 1:  # the first one also loads code and connects
-            self._pace.compared_s.append(time.perf_counter() - began_s)
+
+        if self._finish(wait_s):
+            self._wait_s = WAIT_S
+        else:
+            self._wait_s /= 2  # the program may keep its ranks apart each time
+        if can_compare and len(self._states) > 1:  # the first one also loads code and connects
+            self._pace.compared_s.append(time.perf_counter() - start_s)
 
     def _ballot(self, check: _Check) -> Ballot:
         if check.changes is None:
@@ -334,14 +368,16 @@ class CorruptionSearch:
             if self._is_news(STATE, "failed"):
                 self._report.compared(f"its state cannot be digested: {describe(error):.300}", armed=False)
             return _Check()
+
         # Ranks that have finished other collectives are at another place of the program.
-        kind = step, [units.finished for units in self._replicas.units], layout
+        comparison_key = step, [tracker.finished for tracker in self._replicas.units], layout
         changes = self._engine.changes if self._averaged is None else None  # an average removes all differences
-        self._states.append(_Check(step, "", _number(kind), _number(digest), changes))
+        self._states.append(_Check(step, "", _number(comparison_key), _number(digest), changes))
         return self._states[-1]
 
     def _note_replay(self, **fields: Any) -> None:
-        self._replayed = replayed = Replayed(**fields)
+        replayed = Replayed(**fields)
+        self._replayed = replayed
         if not replayed.steady:
             self._tell(_Check(replayed.step, replayed.what), (), leaves=False)
 
@@ -350,10 +386,10 @@ class CorruptionSearch:
         replayed, self._replayed = self._replayed, None
         if replayed is None or not replayed.what or not replayed.steady:
             return _Check()
-        state = next((each for each in self._states if each.step == replayed.step), None)
-        if state is None:
+        state_check = next((check for check in self._states if check.step == replayed.step), None)
+        if state_check is None:
             return _Check()
-        return _Check(replayed.step, replayed.what, _number((state, replayed.what)), _number(replayed.digest))
+        return _Check(replayed.step, replayed.what, _number((state_check, replayed.what)), _number(replayed.digest))
 
     def _finish(self, wait_s: float) -> bool:
         """Act on the digests of the others, if they come within this time. Return whether the exchange is over."""
@@ -363,69 +399,101 @@ class CorruptionSearch:
         if not as_wait(TimeLimit(wait_s).wait, exchange.over.wait):
             return False
         self._open = None
-        size = len(_Row._fields)
-        fields = len(Ballot._fields)
-        numbers = exchange.rows  # a judgement may start the next exchange
-        rows = {slot: _Row(*row[:size]) for slot, row in numbers.items()}
-        if rows:
-            self._compared_step = max(self._compared_step, *(row.step for row in rows.values()))
-            self._pace.agree(rows.values())
-            for at, check in zip((size, size + fields), checks, strict=True):
-                self._judge(check, {slot: Ballot(*row[at : at + fields]) for slot, row in numbers.items()}, rows)
+
+        rows = exchange.rows  # a judgement may start the next exchange
+        if not rows:
+            return True
+        header_size = len(_Row._fields)
+        ballot_size = len(Ballot._fields)
+        headers = {slot: _Row(*row[:header_size]) for slot, row in rows.items()}
+        self._compared_step = max(self._compared_step, *(header.step for header in headers.values()))
+        self._pace.agree(headers.values())
+
+        for index, check in enumerate(checks):
+            offset = header_size + index * ballot_size
+            ballots = {slot: Ballot(*row[offset : offset + ballot_size]) for slot, row in rows.items()}
+            self._judge(check, ballots, headers)
         return True
 
     def _judge(self, check: _Check, ballots: dict[int, Ballot], rows: dict[int, _Row]) -> None:
         slot = self._replicas.slot
+        outcome = tally(ballots, slot)
+        if outcome.result == "equal":
+            self._on_match(check)
+        elif outcome.result == "program":
+            if self._is_news(check.subject, "program"):
+                self._equal.discard(check.subject)
+                self._report.compared(f"the program makes {check.subject} differ between replicas", armed=False)
+        elif outcome.result in ("majority", "tie"):
+            self._on_mismatch(check, outcome, rows)
+
+    def _on_match(self, check: _Check) -> None:
+        """Record that the replicas agree on the subject of a check."""
         subject = check.subject
-        step = check.step
-        found = tally(ballots, slot)
-        if found.result == "equal":
-            self._equal.add(subject)
-            self._reported -= {(subject, "program"), (subject, "differs")}
-            if not check.what:
-                self._agreed_step = step
-                self._changes_when_equal = check.changes or ProgramChanges()
-                if self._is_news(subject, "armed"):
-                    self._report.compared("the state is compared with that of the other replicas", armed=True)
-            if self._removals.clear(check):
-                self._replicas.threads.start(self._removals.store, "lmres-note")
-        if found.result in ("alone", "equal"):
-            return
-        if found.result == "program":
-            if self._is_news(subject, "program"):
-                self._equal.discard(subject)
-                self._report.compared(f"the program makes {subject} differ between replicas", armed=False)
-            return
-        voters = [each for group in found.groups for each in group]
-        if check.what and found.result == "tie" and len(voters) < len(rows):
-            return  # a new replica can decide at the next turn of this part
-        if check.what:
-            gone = found.wrong
+        self._equal.add(subject)
+        self._reported -= {(subject, "program"), (subject, "differs")}
+        if not check.is_replay:
+            self._agreed_step = check.step
+            self._changes_when_equal = check.changes or ProgramChanges()
+            if self._is_news(subject, "armed"):
+                self._report.compared("the state is compared with that of the other replicas", armed=True)
+        if self._removals.clear(check):
+            self._replicas.threads.start(self._removals.store, "lmres-note")
+
+    def _on_mismatch(self, check: _Check, outcome: Tally, headers: dict[int, _Row]) -> None:
+        """Report a difference that the program does not explain, and leave the quorum if this replica must."""
+        slot = self._replicas.slot
+        voters = [voter for group in outcome.groups for voter in group]
+        if check.is_replay:
+            if outcome.result == "tie" and len(voters) < len(headers):
+                return  # a new replica can decide at the next turn of this part
+            evicted = outcome.wrong
         else:
-            gone = leaving(found, can_go_back=all(rows[i].can_go_back for i in voters))
-        if gone and self._policy.detection.corruption.action == "replace":
+            can_roll_back = all(headers[voter].can_go_back for voter in voters)
+            evicted = leaving(outcome, can_go_back=can_roll_back)
+
+        if evicted and self._policy.detection.corruption.action == "replace":
             # All ranks must have the digests before one leaves, because that ends the exchange.
-            self._exchange.start([0] * len(_Row._fields + 2 * Ballot._fields))
+            row_size = len(_Row._fields) + 2 * len(Ballot._fields)
+            self._exchange.start([0] * row_size)
             self._open = _Check(), _Check()
             self._finish(WAIT_S)
-            if slot in gone:
-                self._engine.withdraw_snapshots(after=self._agreed_step or 0)  # no later process may restore those
-                self._removals.add(check, is_accused=bool(found.wrong) and found.was_equal)
-                self._tell(check, found.groups, leaves=True)
-                log.error("the replicas differ in %s after step %d, so this one leaves the training", subject, step)
-                self._leave()
-        elif self._is_news(subject, "differs") and slot in (found.wrong or voters[:1]):
-            self._tell(check, found.groups, leaves=False)
+            if slot in evicted:
+                self._evict_self(check, outcome)
+        elif self._is_news(check.subject, "differs"):
+            reporters = outcome.wrong or voters[:1]
+            if slot in reporters:
+                self._tell(check, outcome.groups, leaves=False)
+
+    def _evict_self(self, check: _Check, outcome: Tally) -> None:
+        """Withdraw this replica's suspect snapshots, report the mismatch, and leave the quorum."""
+        self._engine.withdraw_snapshots(after=self._agreed_step or 0)  # no later process may restore those
+        self._removals.add(check, is_accused=bool(outcome.wrong) and outcome.was_equal)
+        self._tell(check, outcome.groups, leaves=True)
+        log.error(
+            "possible silent data corruption: the replicas differ in %s after step %d; this replica leaves the quorum",
+            check.subject,
+            check.step,
+        )
+        self._leave()
 
     def _tell(self, check: _Check, groups: tuple[tuple[int, ...], ...], *, leaves: bool) -> None:
         """Report a difference. Without ``groups``, two replays of this rank have differed from each other."""
-        name: Literal["state", "replay", "once"] = "once" if not groups else "replay" if check.what else "state"
+        kind: Literal["state", "replay", "once"]
+        if not groups:
+            kind = "once"
+        elif check.is_replay:
+            kind = "replay"
+        else:
+            kind = "state"
+
         ranks = tuple(tuple(map(self._rank, group)) for group in groups)
         rank = self._rank(self._replicas.slot)
-        found = Difference(check=name, step=check.step, what=check.what, groups=ranks, rank=rank, leaves=leaves)
-        self._report.differs(found)
+        difference = Difference(check=kind, step=check.step, what=check.what, groups=ranks, rank=rank, leaves=leaves)
+        self._report.differs(difference)
 
 
 def _number(value: object) -> int:
     """Return a hash that fits into an int64, and is not 0."""
-    return xxhash.xxh3_64_intdigest(repr(value).encode()) >> 1 | 1
+    digest = xxhash.xxh3_64_intdigest(repr(value).encode())
+    return (digest >> 1) | 1

@@ -17,7 +17,8 @@ from typing import Literal, NamedTuple
 from lmres.gemini.protocol.program_changes import ProgramChanges, explain_difference
 from lmres.scout.consensus import judge
 
-STATE_SHARE, REPLAY_SHARE = 0.5, 0.25
+STATE_SHARE = 0.5
+REPLAY_SHARE = 0.25
 """The parts of the overhead budget for digests and for replays. Snapshots take a tenth."""
 
 
@@ -55,27 +56,33 @@ class Tally:
 
 def tally(ballots: Mapping[int, Ballot], slot: int) -> Tally:
     """Return what the ballots of a lane, by slot, mean for the replica in ``slot``."""
-    mine = ballots[slot]
-    peers = {other: ballot for other, ballot in sorted(ballots.items()) if mine.kind and ballot.kind == mine.kind}
+    local_ballot = ballots[slot]
+    if not local_ballot.kind:
+        return Tally(result="alone")
+    peers = {peer: ballot for peer, ballot in sorted(ballots.items()) if ballot.kind == local_ballot.kind}
     if len(peers) < 2:
         return Tally(result="alone")
     if len({ballot.digest for ballot in peers.values()}) == 1:
         return Tally(result="equal", groups=(tuple(peers),))
-    if explain_difference([each.changes for each in peers.values()]):
+    if explain_difference([ballot.changes for ballot in peers.values()]):
         return Tally(result="program")
-    by_digest: dict[int, list[int]] = {}
-    for other, ballot in peers.items():
+
+    slots_by_digest: dict[int, list[int]] = {}
+    for peer, ballot in peers.items():
         if not ballot.is_excused:
-            by_digest.setdefault(ballot.digest, []).append(other)
-    groups = tuple(map(tuple, by_digest.values()))
-    voters = sum(map(len, by_digest.values()))
-    if mine.is_excused or voters == 1 or len(groups) == voters > 2:
+            slots_by_digest.setdefault(ballot.digest, []).append(peer)
+    groups = tuple(map(tuple, slots_by_digest.values()))
+    num_voters = sum(map(len, slots_by_digest.values()))
+    all_differ = num_voters > 2 and len(groups) == num_voters
+    if local_ballot.is_excused or num_voters == 1 or all_differ:
         return Tally(result="program")
     if len(groups) == 1:
         return Tally(result="equal", groups=groups)
+
     was_equal = any(ballot.was_equal for ballot in peers.values())
-    if wrong := judge(groups).wrong:
-        return Tally(result="majority", groups=groups, wrong=wrong, was_equal=was_equal)
+    outvoted = judge(groups).wrong
+    if outvoted:
+        return Tally(result="majority", groups=groups, wrong=outvoted, was_equal=was_equal)
     if was_equal:
         return Tally(result="tie", groups=groups, was_equal=True)
     return Tally(result="program")
@@ -88,8 +95,9 @@ def leaving(found: Tally, *, can_go_back: bool) -> tuple[int, ...]:
     begin the program again would lose all work."""
     if found.result != "tie":
         return found.wrong
-    kept = () if can_go_back else max(found.groups, key=len)
-    return tuple(sorted(slot for group in found.groups for slot in group if slot not in kept))
+    survivors = () if can_go_back else max(found.groups, key=len)
+    voters = sorted(slot for group in found.groups for slot in group)
+    return tuple(slot for slot in voters if slot not in survivors)
 
 
 class RankRemoval(NamedTuple):
@@ -107,4 +115,6 @@ class RankRemoval(NamedTuple):
 def interval_for(cost_s: float, step_s: float, share: float, least: int) -> int:
     """Return the shortest interval of at least ``least`` steps in which work of ``cost_s`` takes at most ``share`` of
     the time. It is a power of two, as that of the snapshots, so each snapshot is compared."""
-    return 1 << math.ceil(math.log2(max(cost_s / (share * step_s), least, 1)))
+    affordable_interval = cost_s / (share * step_s)
+    interval = max(affordable_interval, least, 1)
+    return 1 << math.ceil(math.log2(interval))

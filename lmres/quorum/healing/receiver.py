@@ -7,7 +7,7 @@ fast, it asks for the complete state, and the others wait until it is in place.
 import logging
 import math
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import NoReturn
 
@@ -30,7 +30,9 @@ from lmres.quorum.healing.sender import TrainingRecords
 log = logging.getLogger("lmres")
 
 ROOM_BYTES = 1 << 20
-FAST_S, SHRINKS, MAX_ROUNDS = 0.2, 0.8, 16
+FAST_S = 0.2
+SHRINKS = 0.8
+MAX_ROUNDS = 16
 """A newcomer asks for the complete state after a round that is so fast, or that has taken this share of the time of the
 one before, or after so many rounds."""
 
@@ -62,7 +64,7 @@ class HealReceiver:
         received = self._enter(Entering(holds=HeldState.ALIKE, least=self._replicas.rules.size))
         self._records.note_begun(True)
         if self._replicas.is_late:
-            log.warning("the other replicas train already, so this worker starts once more, to come back to their step")
+            log.warning("the other replicas are already training; restarting this worker to rejoin the quorum")
             os._exit(NOT_FIT)
         self._replicas.stop_giving()  # the program has no state yet
         self._engine.begin_together(self, received)
@@ -79,13 +81,13 @@ class HealReceiver:
         return self._records.route()
 
     def start_again(self, route: object) -> NoReturn:
-        log.warning("the other replicas train in another loop now, so this worker starts once more")
+        log.warning("the other replicas moved on to another training loop; restarting this worker to join them there")
         self._records.write_route(route)
         os._exit(NOT_FIT)
 
     def first(self) -> DonorState | None:
         if not self._records.has_begun():  # the others wait for this replica to begin together
-            raise StateLost("all replicas begin again, because the training state was lost during this one's set-up")
+            raise StateLost("the training state was lost while this replica was starting; all replicas must restart")
         received = self._enter(Entering(is_in_loop=True, is_far=True))
         if received is None:
             self._records.note_begun(True)  # a replica that waits to begin together must come back instead
@@ -95,18 +97,22 @@ class HealReceiver:
         self._first_results.end()
 
     def next(self, took_s: float | None) -> DonorState:
-        last = self._last
-        assert last is not None
+        last_state = self._last
+        assert last_state is not None
         if took_s is not None and not self._is_ready:
             self._rounds += 1
-            is_fast = took_s < FAST_S or took_s > self._took_s * SHRINKS or self._rounds >= MAX_ROUNDS
-            (is_any_slow,) = self._replicas.ranks.max_of(not is_fast, meets=False)
-            self._is_ready = not is_any_slow
+            has_plateaued = took_s > self._took_s * SHRINKS
+            is_caught_up = took_s < FAST_S or has_plateaued or self._rounds >= MAX_ROUNDS
+            (is_any_behind,) = self._replicas.ranks.max_of(not is_caught_up, meets=False)
+            self._is_ready = not is_any_behind
             self._took_s = took_s
+
         if self._is_ready and self._memory is None:
-            self._memory = allocate(last.state_bytes + last.state_bytes // 8 + ROOM_BYTES)
+            headroom = last_state.state_bytes // 8 + ROOM_BYTES
+            self._memory = allocate(last_state.state_bytes + headroom)
+
         request = Entering(is_in_loop=True, is_far=not self._is_ready, memory=self._memory)
-        received = self._asked(lambda: self._replicas.catch_up(request, last.step))
+        received = self._asked(lambda: self._replicas.catch_up(request, last_state.step))
         assert received is not None
         return received
 
@@ -119,19 +125,35 @@ class HealReceiver:
         then stand for the newest ones that the others have created at the same places of the program."""
         if self._last is None or self._last.orders is None:
             return
-        replicas = self._replicas
-        mine = self._replicas.units
-        theirs = self._last.groups
-        if len(mine) < len(theirs):  # else no round was left out, and the script may have been edited
-            left = {each.call_site: [units for units in mine if units.call_site == each.call_site] for each in mine}
-            if lacking := [site for site, is_needed in theirs if is_needed and site not in left]:
-                what = "a process group or DDP module"
-                raise ResumeError(f"the others have {what} that this one has not created: {lacking[0]}")
-            found = [left[site].pop() if left.get(site) else Units(replicas, 0, site) for site, _ in reversed(theirs)]
-            if any(left.values()):
-                raise ResumeError("it has created a process group or DDP module that the others do not have")
-            replicas.renumber(found[::-1])
+        donor_groups = self._last.groups
+        if len(self._replicas.units) < len(donor_groups):
+            # Otherwise no round was left out, and the script may have been edited.
+            self._renumber_groups(donor_groups)
         buckets.put_orders(ddp_modules(), self._last.orders)
+
+    def _renumber_groups(self, donor_groups: Sequence[tuple[str, bool]]) -> None:
+        """Match the local process groups to the donor's by call site, newest first. Raises ResumeError."""
+        replicas = self._replicas
+        unmatched: dict[str, list[Units]] = {}
+        for tracker in replicas.units:
+            unmatched.setdefault(tracker.call_site, []).append(tracker)
+
+        for call_site, is_required in donor_groups:
+            if is_required and call_site not in unmatched:
+                raise ResumeError(
+                    f"the other replicas have a process group or DDP module that this one has not created: {call_site}"
+                )
+
+        trackers = []
+        for call_site, _ in reversed(donor_groups):
+            if unmatched.get(call_site):
+                trackers.append(unmatched[call_site].pop())
+            else:
+                trackers.append(Units(replicas, 0, call_site))  # a placeholder that only reserves the number
+        if any(unmatched.values()):
+            raise ResumeError("this replica created a process group or DDP module that the others do not have")
+        trackers.reverse()
+        replicas.renumber(trackers)
 
     def take_part(self) -> None:
         self._last = None
@@ -142,27 +164,29 @@ class HealReceiver:
 
     def _enter(self, request: Entering) -> DonorState | None:
         """Join the others with the stored snapshot. ``request``: for the case that there is none."""
-        stored = self._stored
-        if stored is None:
+        snapshot = self._stored
+        if snapshot is None:
             return self._asked(lambda: self._replicas.enter(request))
 
-        def answer() -> DonorState:
-            parts = (
-                torch.frombuffer(bytearray(memory), dtype=torch.uint8) if memory else torch.empty(0, device="cpu")
-                for memory in (stored.own, stored.shared)
-            )
-            return DonorState(stored.step, tuple(parts))
+        def load_snapshot() -> DonorState:
+            parts = []
+            for buffer in (snapshot.own, snapshot.shared):
+                if buffer:
+                    parts.append(torch.frombuffer(bytearray(buffer), dtype=torch.uint8))
+                else:
+                    parts.append(torch.empty(0, device="cpu"))
+            return DonorState(snapshot.step, tuple(parts))
 
-        request = replace(request, holds=HeldState.STORED, stored=answer)
-        return self._asked(lambda: self._replicas.enter(request, stored.step))
+        request = replace(request, holds=HeldState.STORED, stored=load_snapshot)
+        return self._asked(lambda: self._replicas.enter(request, snapshot.step))
 
     def _asked(self, ask: Callable[[], object]) -> DonorState | None:
         try:
-            answer = ask()
+            received = ask()
         except StateLost:
             self._records.note_begun(False)
             raise
-        if not isinstance(answer, DonorState):
+        if not isinstance(received, DonorState):
             return None
-        self._last = answer
-        return answer
+        self._last = received
+        return received

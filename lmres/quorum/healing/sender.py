@@ -37,8 +37,8 @@ class TrainingRecords:
         self._rank = str(rank)
 
     def has_begun(self) -> bool:
-        found = self._begun.find(self._key)
-        return found is not None and decode(Begun, found.decode()).has_begun
+        record = self._begun.find(self._key)
+        return record is not None and decode(Begun, record.decode()).has_begun
 
     def note_begun(self, has_begun: bool) -> None:
         if has_begun != self.has_begun():  # each write wakes agents
@@ -86,10 +86,10 @@ class HealSender(ReplicatedProgram):
 
     def at_boundary(self, step: int, boundary: StepBoundary) -> None:
         self._first_results.end()
-        for call in self._at_boundary:
-            call(step)
+        for hook in self._at_boundary:
+            hook(step)
         if not self._engine.is_protected:
-            self._replicas.refuse("its protection is off (its event protection_off has the reason)")
+            self._replicas.refuse("its training state cannot be captured (see its protection_off event for the reason)")
         elif boundary.is_reachable:
             self._boundary = boundary
             try:
@@ -99,13 +99,16 @@ class HealSender(ReplicatedProgram):
                 self._replicas.stop_giving()
 
     def _meet(self, step: int, boundary: StepBoundary) -> None:
-        if (route := boundary.route()) not in self._published:  # two loops may take turns
-            self._publish(route)
+        call_path = boundary.route()
+        if call_path not in self._published:  # two loops may take turns
+            self._publish(call_path)
+
         if self._first_step is None:
             self._first_step = step
+        is_past_bucket_rebuild = step >= self._first_step + ORDERING_STEPS
         # A newcomer as the first rank would give all a slow order. That is better than a step of too few replicas.
         may_order_later = self._replicas.rules.least > 1
-        if step >= self._first_step + ORDERING_STEPS or buckets.are_ordered(ddp_modules(), or_will_be=may_order_later):
+        if is_past_bucket_rebuild or buckets.are_ordered(ddp_modules(), or_will_be=may_order_later):
             self._replicas.at_boundary(step)
 
     def _publish(self, route: object) -> None:
@@ -113,7 +116,7 @@ class HealSender(ReplicatedProgram):
             try:
                 self._records.write_route(route)
             except RuntimeError as error:  # a newcomer learns it from its first answer
-                log.debug("the route of the program can not be stored: %s", error)
+                log.debug("failed to store the training loop's location; joining replicas get it later: %s", error)
 
         self._published.add(route)
         self._replicas.threads.start(write, "lmres-route")
@@ -122,7 +125,7 @@ class HealSender(ReplicatedProgram):
         self._replicas.stop_giving()
         self._first_results.end()
         if self._replicas.ranks.size > 1 and optimizer is not None:
-            equalize_copies(each.grad for group in optimizer.param_groups for each in group["params"])
+            equalize_copies(parameter.grad for group in optimizer.param_groups for parameter in group["params"])
 
     # -- called by the replicas ----------------------------------------------------------------------------------------
 
@@ -133,8 +136,8 @@ class HealSender(ReplicatedProgram):
         return self._engine.call_site()
 
     def before_giving(self, step: int) -> None:
-        for call in self._before_giving:
-            call(step)
+        for hook in self._before_giving:
+            hook(step)
 
     def before_beginning_again(self) -> None:
         self._records.note_begun(False)
@@ -142,14 +145,18 @@ class HealSender(ReplicatedProgram):
     def state(self, *, is_far: bool) -> DonorState:
         assert self._boundary is not None
         snapshot = self._boundary.snapshot()
-        lacking = snapshot.beside_variables() if is_far else frozenset()
-        answer = DonorState(self._replicas.step, tuple(map(JoinedTensors, snapshot.pieces(lacking))), lacking)
+        omitted = snapshot.beside_variables() if is_far else frozenset()
+        parts = tuple(map(JoinedTensors, snapshot.pieces(omitted)))
+        donor_state = DonorState(self._replicas.step, parts, omitted)
         if is_far:
             self._publish(self._boundary.route())
-            return answer._replace(is_complete=False, state_bytes=snapshot.nbytes)
+            return donor_state._replace(is_complete=False, state_bytes=snapshot.nbytes)
+
         # A program destroys its own groups, but only drops an earlier DDP module.
-        living = (each for each in distributed_c10d._world.pg_map if isinstance(each, ProgramGroup))
-        needed = {each.units.group for each in living if not isinstance(each, GradientGroup)}
-        needed.update(sorted(ddp_modules())[-1:])
-        groups = tuple((units.call_site, units.group in needed) for units in self._replicas.units)
-        return answer._replace(orders=buckets.orders(ddp_modules()), groups=groups)
+        live_groups = (group for group in distributed_c10d._world.pg_map if isinstance(group, ProgramGroup))
+        required = {group.units.group for group in live_groups if not isinstance(group, GradientGroup)}
+        newest_ddp_group = max(ddp_modules(), default=None)
+        if newest_ddp_group is not None:
+            required.add(newest_ddp_group)
+        groups = tuple((tracker.call_site, tracker.group in required) for tracker in self._replicas.units)
+        return donor_state._replace(orders=buckets.orders(ddp_modules()), groups=groups)

@@ -32,10 +32,11 @@ class Heartbeat:
 
     def __init__(self, host: str, ports: Ports = ANY) -> None:
         with listen_on(host, ports, backlog=LISTEN_BACKLOG) as listener, signals_blocked():
-            self.address = f"{host} {listener.getsockname()[1]}"
-            number = str(listener.fileno())
+            port = listener.getsockname()[1]
+            self.address = f"{host} {port}"
+            listener_fd = str(listener.fileno())
             self._process = subprocess.Popen(
-                [sys.executable, "-I", "-S", str(_PROGRAM), number, str(os.getpid())],
+                [sys.executable, "-I", "-S", str(_PROGRAM), listener_fd, str(os.getpid())],
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 cwd="/",
@@ -99,32 +100,35 @@ class HeartbeatWatch:
 
     def _watch(self) -> None:
         silence = TimeLimit(self._timeout_s)
-        reason = ""
+        exit_reason = ""
         silent_s = 0.0  # of the limits that have ended since the last sign
-        while not reason and not self._is_over:
+        while not exit_reason and not self._is_over:
             try:
                 with silence.running():
                     connection = _connect(self.address, self._timeout_s)
                 with connection:
-                    self._connection, signs = connection, select.poll()
-                    signs.register(connection, select.POLLIN)
-                    while not self._is_over and silence.wait(lambda turn_s: signs.poll(turn_s * 1000)):  # noqa: B023
+                    self._connection = connection
+                    poller = select.poll()
+                    poller.register(connection, select.POLLIN)
+                    while not self._is_over and silence.wait(lambda wait_s: poller.poll(wait_s * 1000)):  # noqa: B023
                         if not connection.recv(64):
-                            reason = "its process has ended"
+                            exit_reason = "its process exited"
                             break
                         silence.restart()
                         silent_s = 0.0
             except ConnectionError as error:
-                reason = f"its process has ended ({error.strerror or error})"
+                exit_reason = f"its process exited ({error.strerror or error})"
             except OSError as error:
                 if error.errno in _OWN_ERRORS:
                     silence.restart()
                 if not isinstance(error, TimeoutError):
                     time.sleep(INTERVAL_S)
-            if not reason and silence.is_over():
+
+            if not exit_reason and silence.is_over():
                 silent_s += self._timeout_s
                 if silent_s >= self._patience_s() and not self._is_over:
-                    self._on_death(f"its process has not answered for {silent_s:.1f} s")  # it may come back
+                    self._on_death(f"its process sent no heartbeat for {silent_s:.1f} s")  # it may come back
                 silence.restart()
+
         if not self._is_over:
-            self._on_death(reason)
+            self._on_death(exit_reason)

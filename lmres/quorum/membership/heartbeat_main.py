@@ -26,34 +26,39 @@ _POLL_S = 0.02
 
 
 def main(listener: socket.socket, pid: int) -> None:
-    for number in linux.JOB_SIGNALS:
-        signal.signal(number, signal.SIG_IGN)
+    for signum in linux.JOB_SIGNALS:
+        signal.signal(signum, signal.SIG_IGN)
+
     listener.setblocking(False)
     poller = select.poll()
     poller.register(listener, select.POLLIN)
     try:
         pidfd = linux.pidfd_open(pid)
-        turn_s = INTERVAL_S
+        poll_interval_s = INTERVAL_S
         poller.register(pidfd, select.POLLIN)
     except OSError:  # the kernel has no pidfds: only a new parent shows the end
-        pidfd = -1
-        turn_s = _POLL_S
+        pidfd = None
+        poll_interval_s = _POLL_S
+
     watchers: list[socket.socket] = []
-    due_s = 0.0
+    next_beat_s = 0.0
     while os.getppid() == pid:
-        ready = {number for number, _ in poller.poll(min(turn_s, max(0.0, due_s - time.monotonic())) * 1000)}
-        if pidfd in ready:
+        until_due_s = max(0.0, next_beat_s - time.monotonic())
+        ready_fds = {fd for fd, _ in poller.poll(min(poll_interval_s, until_due_s) * 1000)}
+        if pidfd in ready_fds:
             return
-        if listener.fileno() in ready:
+
+        if listener.fileno() in ready_fds:
             try:
                 watcher, _ = listener.accept()
                 watcher.setblocking(False)
                 watchers.append(watcher)
-                due_s = 0.0  # it may only want to know whether the process runs
+                next_beat_s = 0.0  # it may only want to know whether the process runs
             except OSError:  # the watcher has left, or no descriptor is free
                 time.sleep(INTERVAL_S / 10)
-        if time.monotonic() >= due_s:
-            due_s = time.monotonic() + INTERVAL_S
+
+        if time.monotonic() >= next_beat_s:
+            next_beat_s = time.monotonic() + INTERVAL_S
             if not _is_stopped(pid):
                 watchers = [watcher for watcher in watchers if _send_sign(watcher)]
 
@@ -74,7 +79,8 @@ def _is_stopped(pid: int) -> bool:
     """Return whether a signal has stopped the process. One that a debugger holds (state ``t``) counts as running."""
     try:
         with open(f"/proc/{pid}/stat", "rb") as stat:
-            return stat.read().rpartition(b") ")[2][:1] == b"T"
+            _, _, fields_after_name = stat.read().rpartition(b") ")
+            return fields_after_name.startswith(b"T")
     except (FileNotFoundError, ProcessLookupError):  # it has just ended
         return True
 

@@ -92,30 +92,36 @@ class Membership:
         replica has the slot, or has another number of processes. ``may_begin_anew``: if no member lives, the end of an
         earlier training does not count. The store of a lighthouse outlives it."""
 
-        def change(newest: Epoch | None) -> Epoch | None:
+        def add_self(newest: Epoch | None) -> Epoch | None:
             members = newest.members if newest is not None else ()
             if any(member.life == self.me.life for member in members):  # by another rank of this replica
                 return None
-            holder = next((member for member in members if member.slot == self.me.slot), None)
-            if holder is not None and not self._takes_over and self._lives(holder):
-                raise ConfigError(
-                    f"slot {holder.slot} belongs to a replica that runs: give each replica another number at the end of"
-                    " its replica_id"
-                )
-            for other in members:
-                sizes = len(self.me.pulses), len(other.pulses)
-                if other is not holder and sizes[0] != sizes[1] and self._lives(other):
-                    raise ConfigError(
-                        f"number of processes: {sizes[0]} in this replica, but {sizes[1]} in replica {other.slot}."
-                        " Start all replicas with the same --nproc-per-node"
-                    )
+            self._check_can_join(members)
             if may_begin_anew and newest is not None and newest.is_last and not any(map(self._lives, members)):
                 newest = Epoch(number=newest.number, members=())
             return joined(newest, self.me)
 
-        epoch = self._commit_patiently(change)
+        epoch = self._commit_patiently(add_self)
         assert epoch is not None
         return epoch
+
+    def _check_can_join(self, members: Collection[EpochMember]) -> None:
+        """Raise ConfigError if a live member holds this replica's slot, or has a different number of ranks."""
+        slot_holder = next((member for member in members if member.slot == self.me.slot), None)
+        if slot_holder is not None and not self._takes_over and self._lives(slot_holder):
+            raise ConfigError(
+                f"slot {slot_holder.slot} belongs to a replica that is still running: give each replica a different"
+                " number at the end of its replica_id"
+            )
+
+        num_ranks = len(self.me.pulses)
+        for member in members:
+            member_ranks = len(member.pulses)
+            if member is not slot_holder and member_ranks != num_ranks and self._lives(member):
+                raise ConfigError(
+                    f"mismatched number of processes: {num_ranks} in this replica, but {member_ranks} in replica"
+                    f" {member.slot}. Start all replicas with the same --nproc-per-node"
+                )
 
     def note_taking_part(self, takes_part: bool) -> None:
         """Note whether this replica has the training state. Without it, it waits longer for a silent member."""
@@ -127,12 +133,17 @@ class Membership:
         try:
             while True:
                 holders, revision = self._holders()
-                behind = {each: min(at, step - 1) for each, at in holders.items() if each in heartbeats or exists(each)}
-                text = msgspec.json.encode(behind | dict.fromkeys(heartbeats, step)).decode()
+                step_by_address = {}
+                for address, held_step in holders.items():
+                    if address in heartbeats or exists(address):
+                        step_by_address[address] = min(held_step, step - 1)
+                step_by_address.update(dict.fromkeys(heartbeats, step))
+
+                text = msgspec.json.encode(step_by_address).decode()
                 if self._change(self._holders_key, revision, Put(key=self._holders_key, value=text)):
                     return
         except StoreError as error:  # the next epoch writes them again
-            log.debug("the replicas with a state can not be noted: %s", error)
+            log.debug("failed to record which replicas hold the state; retrying at the next quorum change: %s", error)
 
     def is_deserted(self) -> bool:
         """Return whether no replica of another slot lives. False if the store does not answer."""
@@ -140,17 +151,22 @@ class Membership:
             epoch, _ = self._read()
         except StoreError:
             return False
-        others = (each for each in (epoch.members if epoch is not None else ()) if each.slot != self.me.slot)
-        return not any(self._lives(each) for each in others)
+        if epoch is None:
+            return True
+        return not any(self._lives(member) for member in epoch.members if member.slot != self.me.slot)
 
     def is_left_behind(self, step: int, epoch: Epoch) -> bool:
         """Return whether a process exists that is not in this epoch, and has reached this step. It comes back when it
         runs again. True if the store does not answer."""
-        members = {each.heartbeat(self.rank) for each in epoch.members}
+        member_addresses = {member.heartbeat(self.rank) for member in epoch.members}
         try:
-            return any(at >= step and each not in members and exists(each) for each, at in self._holders()[0].items())
+            holders, _ = self._holders()
         except StoreError:
             return True
+        for address, held_step in holders.items():
+            if held_step >= step and address not in member_addresses and exists(address):
+                return True
+        return False
 
     def _lives(self, member: EpochMember) -> bool:
         return is_alive(member.heartbeat(self.rank))
@@ -158,12 +174,19 @@ class Membership:
     def leave(self, *, has_finished: bool) -> None:
         """End this replica's part. ``has_finished``: it has completed the training, and newcomers have nothing to do.
         Else the others continue without it."""
+
+        def remove_self(newest: Epoch | None) -> Epoch | None:
+            if newest is None:
+                return None
+            return without(newest, self.me.life, has_finished=has_finished)
+
         self._stop_watching()
         with contextlib.suppress(StoreError):
-            self._commit(lambda newest: newest and without(newest, self.me.life, has_finished=has_finished))
-            epoch, revision = self._read() if self._deletes else (None, 0)
-            if epoch is not None and not epoch.members:
-                self._change(self._key, revision, DeletePrefix(prefix=self._deletes))
+            self._commit(remove_self)
+            if self._deletes:
+                epoch, revision = self._read()
+                if epoch is not None and not epoch.members:
+                    self._change(self._key, revision, DeletePrefix(prefix=self._deletes))
         self.close()
 
     def close(self) -> None:
@@ -186,18 +209,24 @@ class Membership:
 
     def renew(self, number: int) -> None:
         """Commit a new epoch with the same members, unless there is one already. Waits for the store."""
-        self._commit_surely(lambda newest: newest and renewed(newest, number))
+
+        def increment(newest: Epoch | None) -> Epoch | None:
+            if newest is None:
+                return None
+            return renewed(newest, number)
+
+        self._commit_surely(increment)
 
     def remove(self, replica: EpochMember, reason: str) -> None:
         """Continue without a replica. Waits for the store."""
-        log.warning("replica %d is lost: %s", replica.slot, reason)
+        log.warning("replica %d is lost: %s; removing it from the quorum", replica.slot, reason)
 
-        def change(newest: Epoch | None) -> Epoch | None:
+        def remove_replica(newest: Epoch | None) -> Epoch | None:
             if newest is None or newest.index(self.me.life) is None:  # a removed replica must not remove the others
                 return None
             return without(newest, replica.life, has_finished=False)
 
-        self._commit_surely(change)
+        self._commit_surely(remove_replica)
 
     # -- the store -----------------------------------------------------------------------------------------------------
 
@@ -205,18 +234,17 @@ class Membership:
         """Commit what ``change`` makes of the newest epoch, None for no change. Try again if another was faster."""
         while True:
             epoch, revision = self._read()
-            wanted = change(epoch)
-            if wanted is None:
+            next_epoch = change(epoch)
+            if next_epoch is None:
                 return epoch
-            put = Put(key=self._key, value=encode(wanted))
+
+            operations: list[Put | DeletePrefix] = [Put(key=self._key, value=encode(next_epoch))]
             if epoch is not None and self._groups:
-                begin = epoch.number
-            else:
-                begin = wanted.number
-            old = [DeletePrefix(prefix=f"{self._groups}{n - KEPT_EPOCHS}/") for n in range(begin, wanted.number)]
-            if self._change(self._key, revision, put, *old):
-                self._note(wanted)
-                return wanted
+                for number in range(epoch.number, next_epoch.number):
+                    operations.append(DeletePrefix(prefix=f"{self._groups}{number - KEPT_EPOCHS}/"))
+            if self._change(self._key, revision, *operations):
+                self._note(next_epoch)
+                return next_epoch
 
     def _note(self, epoch: Epoch) -> None:
         with self._changed:
@@ -227,15 +255,21 @@ class Membership:
         """Return the newest epoch, and the revision of its key. If others have written there, or a member has restored
         an older epoch, return the newest one that is known here, so that the next change restores it."""
         text, revision, _ = _get(self._store, self._key)
+        if text is None:
+            return None, revision
+
         known = self._known
         try:
-            found = None if text is None else decode(Epoch, text)
+            stored = decode(Epoch, text)
         except RecordError as error:
             if known is None:
-                raise StoreUnavailable(f"the members are not known, others have written there: {error}") from error
-            found = known
-        is_old = found is not None and known is not None and is_outdated(found, known)
-        return known if is_old else found, revision
+                raise StoreUnavailable(
+                    f"another client overwrote the quorum membership in the store: {error}"
+                ) from error
+            stored = known
+        if known is not None and is_outdated(stored, known):
+            return known, revision
+        return stored, revision
 
     def _holders(self) -> tuple[dict[str, int], int]:
         """Return the steps by heartbeat, and the revision of their key. Raises StoreError."""
@@ -243,7 +277,10 @@ class Membership:
         try:
             return msgspec.json.decode(text or "{}", type=dict[str, int]), revision
         except msgspec.DecodeError as error:
-            log.warning("others have written where the replicas with a state are noted: %s", error)
+            log.warning(
+                "another store client overwrote the list of replicas that hold the training state; ignoring it: %s",
+                error,
+            )
             return {}, revision
 
     def _change(self, key: str, revision: int, *changes: Put | DeletePrefix) -> bool:
@@ -256,7 +293,7 @@ class Membership:
         while not self._over.is_set():
             try:
                 known = self._known  # before the read: a commit of another thread must not make the answer look old
-                text, _, now = _get(store, self._key)
+                text, _, store_revision = _get(store, self._key)
                 epoch = None if text is None else decode(Epoch, text)
                 if self._over.is_set():
                     return  # the newest epoch may be the one without this replica
@@ -266,16 +303,16 @@ class Membership:
                 if epoch is not None and (self._newest is None or epoch.number > self._newest.number):
                     self._learn(epoch)
                 # A wait from the revision of the key would end at once when the store has forgotten the changes since.
-                store.wait((self._key,), after_revision=now, timeout_ms=_WAIT_MS)
+                store.wait((self._key,), after_revision=store_revision, timeout_ms=_WAIT_MS)
             except RecordError as error:
-                log.warning("others have written where the members of this run are noted: %s", error)
+                log.warning("another client overwrote the quorum membership in the store; retrying: %s", error)
                 if self._known is not None:
                     self.renew(self._known.number)
                 time.sleep(_RETRY_S)
             except StoreError as error:
                 if isinstance(error, StoreLost) and self._lost_after_s < math.inf:
                     self._end(error)  # no agent does that, and newcomers would begin a second training
-                log.debug("the epochs can not be read: %s", error)
+                log.debug("failed to read the quorum membership from the store; retrying: %s", error)
                 time.sleep(_RETRY_S)
 
     def _learn(self, epoch: Epoch) -> None:
@@ -283,17 +320,18 @@ class Membership:
         with self._changed:
             self._newest = epoch
             self._changed.notify_all()
-        neighbour = watched_by(epoch, self.me.life)
-        if neighbour == self._watched:
+
+        successor = watched_by(epoch, self.me.life)
+        if successor == self._watched:
             return
         if self._watch is not None:
             self._watch.close()
         self._watch = None
-        self._watched = neighbour
-        if neighbour is not None:
-            heartbeat = neighbour.heartbeat(self.rank)
-            on_death = partial(self.remove, neighbour)
-            self._watch = HeartbeatWatch(heartbeat, self._timeout_s, on_death, partial(self._patience_s, heartbeat))
+        self._watched = successor
+        if successor is not None:
+            address = successor.heartbeat(self.rank)
+            on_death = partial(self.remove, successor)
+            self._watch = HeartbeatWatch(address, self._timeout_s, on_death, partial(self._patience_s, address))
             if self._over.is_set():  # ``leave`` has not seen this watch
                 self._watch.close()
 
@@ -305,11 +343,13 @@ class Membership:
             holders, _ = self._holders()
         except StoreError:  # nor could the members change
             return STOPPED_S
-        members = (each.heartbeat(self.rank) for each in self._newest.members if each.life != self.me.life)
+
+        addresses = (member.heartbeat(self.rank) for member in self._newest.members if member.life != self.me.life)
+        other_holders = (address for address in addresses if address != silent and address in holders)
         return newcomer_patience_s(
             has_state=silent in holders,
             is_reached=exists(silent),
-            has_equal=any(each != silent and each in holders and is_alive(each) for each in members),
+            has_equal=any(map(is_alive, other_holders)),
         )
 
     def _commit_surely(self, change: Callable[[Epoch | None], Epoch | None]) -> None:
@@ -321,7 +361,7 @@ class Membership:
             self._end(error)
 
     def _end(self, error: StoreLost) -> NoReturn:
-        log.error("the members can not change, so this process ends: %s", error)
+        log.error("lost the store that holds the quorum membership; exiting: %s", error)
         os._exit(int(ExitCode.INFRASTRUCTURE_LOST))
 
     def _commit_patiently(self, change: Callable[[Epoch | None], Epoch | None]) -> Epoch | None:
@@ -335,7 +375,7 @@ class Membership:
             except StoreError as error:
                 if limit is None:
                     limit = TimeLimit(self._lost_after_s, turn_s=_REQUEST_MS / 1000)
-                    log.warning("the members can not change yet, because the store does not answer: %s", error)
+                    log.warning("cannot update the quorum, because the store does not answer; retrying: %s", error)
                 if limit.is_over():
                     raise StoreLost(f"the store has not answered for {self._lost_after_s:g} s: {error}") from error
                 time.sleep(_RETRY_S)
@@ -345,7 +385,8 @@ class Membership:
 def _get(store: Store, key: str) -> tuple[str | None, int, int]:
     """Return the value of a key, its revision, and that of the store."""
     result = store.transact(Txn(success=(Get(key=key),)), timeout_ms=_REQUEST_MS)
-    (found,) = result.reads
-    if found:
-        return (found[0].value, found[0].mod_revision, result.revision)
-    return (None, 0, result.revision)
+    (entries,) = result.reads
+    if not entries:
+        return None, 0, result.revision
+    entry = entries[0]
+    return entry.value, entry.mod_revision, result.revision

@@ -4,7 +4,7 @@ ZeRO and similar methods divide the optimizer's state among all ranks. If one of
 without its part, and the parameters would silently be wrong.
 """
 
-import functools
+import math
 from datetime import timedelta
 
 import msgspec
@@ -36,32 +36,47 @@ class EqualityCheck:
         if self._is_checked or not self._engine.has_stepped:
             return
         self._is_checked = True
+
         replicas = self._replicas
         store = self._program
         keys = [f"{replicas.epoch}/{replicas.rank}/{slot}" for slot in replicas.slots]
-        mine = self._samples()
+        local_samples = self._samples()
         try:
-            store.set(f"{replicas.epoch}/{replicas.rank}/{replicas.slot}", msgspec.msgpack.encode(mine))
+            store.set(f"{replicas.epoch}/{replicas.rank}/{replicas.slot}", msgspec.msgpack.encode(local_samples))
             store.wait(keys, timedelta(seconds=WAIT_S))
-            everyone = [msgspec.msgpack.decode(found, type=list[float]) for found in store.multi_get(keys)]
+            all_samples = [msgspec.msgpack.decode(data, type=list[float]) for data in store.multi_get(keys)]
         except RuntimeError:  # a replica was lost
             return
-        on_host = functools.partial(torch.tensor, device="cpu")  # the program may have set another default device
-        is_close = functools.partial(torch.allclose, on_host(mine), rtol=MAX_DIFFERENCE, equal_nan=True)
-        if not all(len(other) == len(mine) and is_close(on_host(other)) for other in everyone):
+
+        if not all(_are_close(local_samples, samples) for samples in all_samples):
             raise ConfigError(
                 "the replicas hold different parts of the training state, so none could continue without the others."
-                " ZeRO and FSDP over all ranks do that. Use mode: restart, or divide the state only within a replica"
+                " ZeRO and FSDP over all ranks do that. Use mode: restart, or shard the state only within a replica"
             )
 
     def _samples(self) -> list[float]:
         """Return the size and the middle element of some of the optimizers' tensors."""
-        found = []
+        tensors = []
         for optimizer in self._engine.optimizers:
-            for parameter in (each for group in optimizer.param_groups for each in group["params"]):
-                values = parameter, *optimizer.state.get(parameter, {}).values()
-                found += [local_part(each) for each in values if isinstance(each, torch.Tensor)]
-        found = [each for each in found if each.numel()]
-        some = found[:: -(-len(found) // MAX_SAMPLES) or 1]
-        middle = [each[tuple(size // 2 for size in each.shape)].float() for each in some]
-        return [float(each.numel()) for each in some] + [value.item() for value in middle]
+            for group in optimizer.param_groups:
+                for parameter in group["params"]:
+                    values = parameter, *optimizer.state.get(parameter, {}).values()
+                    tensors += [local_part(value) for value in values if isinstance(value, torch.Tensor)]
+        tensors = [tensor for tensor in tensors if tensor.numel()]
+
+        stride = max(1, math.ceil(len(tensors) / MAX_SAMPLES))
+        sizes = []
+        middle_elements = []
+        for tensor in tensors[::stride]:
+            middle_index = tuple(size // 2 for size in tensor.shape)
+            sizes.append(float(tensor.numel()))
+            middle_elements.append(tensor[middle_index].float())
+        return sizes + [element.item() for element in middle_elements]
+
+
+def _are_close(local_samples: list[float], peer_samples: list[float]) -> bool:
+    if len(local_samples) != len(peer_samples):
+        return False
+    local = torch.tensor(local_samples, device="cpu")  # the program may have set another default device
+    peer = torch.tensor(peer_samples, device="cpu")
+    return bool(torch.allclose(local, peer, rtol=MAX_DIFFERENCE, equal_nan=True))

@@ -33,8 +33,8 @@ _ARCHIVE_END = b"PK\x05\x06\0\0\0\0"
 _ARCHIVE_END_BYTES = 22
 _BACKENDS = ("ProcessGroupGloo", "ProcessGroupNCCL", "ProcessGroupNCCL2", "ProcessGroupNCCLLazy")
 UNEVEN = (
-    "the ranks have made different numbers of steps within join(), so a lost replica can not come back; the others"
-    " continue without it. Give all ranks the same number of batches, for example with DistributedSampler"
+    "the ranks ran different numbers of steps within join(), so a lost replica cannot rejoin; the others continue"
+    " without it. Give all ranks the same number of batches, for example with DistributedSampler"
 )
 
 _DCP = "torch.distributed.checkpoint"
@@ -42,41 +42,40 @@ _SAVES = "the program saves a distributed checkpoint"
 
 
 def _adapt_ddp() -> None:
-    check = DistributedDataParallel._check_default_group
+    original_check = DistributedDataParallel._check_default_group
 
-    def check_ranks(self: DistributedDataParallel) -> None:
+    def check_default_group(self: DistributedDataParallel) -> None:
         """Let the program copy or pickle a DDP module of all ranks. torch gives the copy the default group."""
         if not isinstance(self.process_group, GradientGroup) or self.process_group.size() != dist.get_world_size():
-            check(self)
+            original_check(self)
 
-    def register(self: DistributedDataParallel, kind: dist.BuiltinCommHookType) -> None:
+    def register_builtin_hook(self: DistributedDataParallel, kind: dist.BuiltinCommHookType) -> None:
         """Use Python for the built-in hooks. Those in C++ can not read the result of a work in Python."""
         from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 
-        compresses = kind == dist.BuiltinCommHookType.FP16_COMPRESS
-        if compresses:
+        if kind == dist.BuiltinCommHookType.FP16_COMPRESS:
             hook = default_hooks.fp16_compress_hook
         else:
             hook = default_hooks.allreduce_hook
         self.register_comm_hook(self.process_group, hook)
 
-    patches.put(table.ELASTIC_DDP, DistributedDataParallel, "_check_default_group", check_ranks)
-    patches.put(table.ELASTIC_DDP, DistributedDataParallel, "_register_builtin_comm_hook", register)
+    patches.put(table.ELASTIC_DDP, DistributedDataParallel, "_check_default_group", check_default_group)
+    patches.put(table.ELASTIC_DDP, DistributedDataParallel, "_register_builtin_comm_hook", register_builtin_hook)
 
 
 def _use_store(store: dist.Store, rank: int, size: int) -> None:
     """Lead each ``init_method`` for all ranks to this store. In another one a new replica would wait for the others."""
     handlers = rendezvous._rendezvous_handlers
 
-    def connect(original: Callable[..., object], url: str, **settings: object) -> object:
-        parts = urlparse(url)
-        is_for_all = parts.scheme == "env" or parse_qs(parts.query).get("world_size") == [str(size)]
-        if is_for_all:
+    def connect(original: Callable[..., object], url: str, **kwargs: object) -> object:
+        parsed_url = urlparse(url)
+        spans_all_ranks = parsed_url.scheme == "env" or parse_qs(parsed_url.query).get("world_size") == [str(size)]
+        if spans_all_ranks:
             return iter([(store, rank, size)])
-        return original(url, **settings)
+        return original(url, **kwargs)
 
-    led = {scheme: functools.partial(connect, handlers[scheme]) for scheme in ("env", "tcp", "file")}
-    patches.put(table.ELASTIC_GROUPS, rendezvous, "_rendezvous_handlers", handlers | led)
+    redirected = {scheme: functools.partial(connect, handlers[scheme]) for scheme in ("env", "tcp", "file")}
+    patches.put(table.ELASTIC_GROUPS, rendezvous, "_rendezvous_handlers", handlers | redirected)
 
 
 def _unpickle_unsized(
@@ -85,13 +84,14 @@ def _unpickle_unsized(
     """Ignore the size of a gathered object. torch gathers the sizes first. If a replica dies then, its size comes with
     the bytes of its player, which may be more. A pickle marks its own end. With ``weights_only`` the object is an
     archive, which is read from its end."""
-    if any(each is True for each in (*args, *settings.values())):
-        sent = data.numpy().tobytes()
-    else:
-        sent = b""
-    if sent.startswith(b"PK"):
-        is_right = sent[: int(size)][-_ARCHIVE_END_BYTES:].startswith(_ARCHIVE_END)
-        return unpickle(data, size if is_right else sent.find(_ARCHIVE_END) + _ARCHIVE_END_BYTES, *args, **settings)
+    weights_only = any(arg is True for arg in (*args, *settings.values()))
+    if weights_only:
+        payload = data.numpy().tobytes()
+        if payload.startswith(b"PK"):
+            end_record = payload[: int(size)][-_ARCHIVE_END_BYTES:]
+            if not end_record.startswith(_ARCHIVE_END):
+                size = payload.find(_ARCHIVE_END) + _ARCHIVE_END_BYTES
+            return unpickle(data, size, *args, **settings)
     return unpickle(data, data.numel(), *args, **settings)
 
 
@@ -100,59 +100,65 @@ def install(engine: ReplicaEngine, store: dist.Store, rank: int, size: int) -> N
 
     Their backend is that of the policy. Groups within a replica are what the program wants."""
     _use_store(store, rank, size)
-    create_group = distributed_c10d._new_process_group_helper
-    create_ddp = DistributedDataParallel.__init__
-    elastic: type[ProgramGroup] = ProgramGroup
+    original_new_group = distributed_c10d._new_process_group_helper
+    original_ddp_init = DistributedDataParallel.__init__
+    group_class: type[ProgramGroup] = ProgramGroup
     replicas = ProgramGroup.replicas
 
-    @functools.wraps(create_group)
-    def create_fitting(
-        size: int, rank: int, ranks: list[int], backend: str, store: dist.Store, *args: object, **more: object
+    @functools.wraps(original_new_group)
+    def new_process_group(
+        size: int, rank: int, ranks: list[int], backend: str, store: dist.Store, *args: object, **kwargs: object
     ) -> object:
         if backend == "fake" or is_within_replica(ranks, replicas):  # a fake group sends nothing
-            own_store = dist.PrefixStore(replicas.membership.me.life, store)
-            return create_group(size, rank, ranks, backend, own_store, *args, **more)
-        ProgramGroup.expect(is_of_nccl="nccl" in str(backend) or (backend == "undefined" and torch.cuda.is_available()))
-        with patches.Within(table.BACKENDS, distributed_c10d, dict.fromkeys(_BACKENDS, elastic)):
-            return create_group(size, rank, ranks, backend, store, *args, **more)
+            replica_store = dist.PrefixStore(replicas.membership.me.life, store)
+            return original_new_group(size, rank, ranks, backend, replica_store, *args, **kwargs)
 
-    @functools.wraps(create_ddp)
-    def create_elastic(self: DistributedDataParallel, *args: object, **settings: object) -> None:
-        nonlocal elastic
-        call = inspect.signature(create_ddp).bind(self, *args, **settings)
+        wants_nccl = "nccl" in str(backend) or (backend == "undefined" and torch.cuda.is_available())
+        ProgramGroup.expect(is_of_nccl=wants_nccl)
+        with patches.Within(table.BACKENDS, distributed_c10d, dict.fromkeys(_BACKENDS, group_class)):
+            return original_new_group(size, rank, ranks, backend, store, *args, **kwargs)
+
+    @functools.wraps(original_ddp_init)
+    def init_ddp(self: DistributedDataParallel, *args: object, **ddp_kwargs: object) -> None:
+        nonlocal group_class
+        call = inspect.signature(original_ddp_init).bind(self, *args, **ddp_kwargs)
         mesh = call.arguments.get("device_mesh")
         if mesh is not None:
-            wanted = mesh.get_group(0)
+            requested_group = mesh.get_group(0)
         else:
-            wanted = call.arguments.get("process_group") or dist.group.WORLD
-        if not isinstance(wanted, ProgramGroup):  # its ranks are all in this replica
-            create_ddp(self, *args, **settings)
+            requested_group = call.arguments.get("process_group") or dist.group.WORLD
+        if not isinstance(requested_group, ProgramGroup):  # its ranks are all in this replica
+            original_ddp_init(self, *args, **ddp_kwargs)
             return
-        elastic = GradientGroup
+
+        group_class = GradientGroup
         try:
-            group = dist.new_group(dist.get_process_group_ranks(wanted), use_local_synchronization=True)
+            group = dist.new_group(dist.get_process_group_ranks(requested_group), use_local_synchronization=True)
         finally:
-            elastic = ProgramGroup
+            group_class = ProgramGroup
+
         make_refillable(call.arguments["module"], call.arguments)
         if mesh is None:
             call.arguments["process_group"] = group
         else:
             mesh.get_group = lambda mesh_dim=None: group  # DDP accepts no group beside a mesh
         try:
-            create_ddp(*call.args, **call.kwargs)
+            original_ddp_init(*call.args, **call.kwargs)
         finally:
             if mesh is not None:
                 del mesh.get_group
         group.serve(self)
 
-    patches.put(table.ELASTIC_GROUPS, distributed_c10d, "_new_process_group_helper", create_fitting)
-    patches.put(table.ELASTIC_DDP, DistributedDataParallel, "__init__", create_elastic)
+    patches.put(table.ELASTIC_GROUPS, distributed_c10d, "_new_process_group_helper", new_process_group)
+    patches.put(table.ELASTIC_DDP, DistributedDataParallel, "__init__", init_ddp)
     unpickle = functools.partial(_unpickle_unsized, distributed_c10d._tensor_to_object)
     patches.put(table.ELASTIC_GROUPS, distributed_c10d, "_tensor_to_object", unpickle)
     _adapt_ddp()
-    for kind in (ProgramGroup, GradientGroup, Reductions, FutureWork, LaterWork):  # a compiled DDP module calls them
-        for method in filter(inspect.isfunction, vars(kind).values()):
+
+    for cls in (ProgramGroup, GradientGroup, Reductions, FutureWork, LaterWork):  # a compiled DDP module calls them
+        for method in filter(inspect.isfunction, vars(cls).values()):
             untraced(inspect.unwrap(method).__code__, all_below=True)
+
     when_imported(f"{_DCP}.state_dict_saver", _save_together, "checkpoints are incomplete while a slot is missing")
     when_imported(f"{_DCP}.state_dict_loader", _load_alone, "a new replica cannot load a checkpoint")
     _adapt_join(engine, replicas)
@@ -164,17 +170,17 @@ def is_within_replica(ranks: list[int], replicas: Replicas) -> bool:
     Raises ProgramError if it joins several replicas, but not the same places of each.
     """
     size = replicas.ranks.size
-    slots = replicas.rules.size
-    if not ranks or list(ranks) == list(range(size * slots)):
+    num_slots = replicas.rules.size
+    if not ranks or list(ranks) == list(range(size * num_slots)):
         return False
     if len({rank // size for rank in ranks}) == 1:
         return True
-    places = [rank for rank in ranks if rank < size]
-    if list(ranks) == [slot * size + place for slot in range(slots) for place in places]:
+    lanes = [rank for rank in ranks if rank < size]
+    if list(ranks) == [slot * size + lane for slot in range(num_slots) for lane in lanes]:
         return False
     raise ProgramError(
-        f"mode: quorum does not support a process group of the ranks {ranks}. There are {slots} replicas with"
-        f" {size} consecutive ranks each, and a group must have ranks of one replica, or the same places of every"
+        f"mode: quorum does not support a process group of the ranks {ranks}. There are {num_slots} replicas with"
+        f" {size} consecutive ranks each, and a group must have ranks of one replica, or the same positions in every"
         " replica in order. Make replication the first dimension of the mesh, and set quorum.replica_nodes to the"
         " number of nodes that hold one copy of the model"
     )
@@ -186,14 +192,14 @@ def _adapt_join(engine: ReplicaEngine, replicas: Replicas) -> None:
     The living replicas always continue. A new replica can join them only while all ranks have made the same steps,
     because the step of another rank does not show where its own loop would be.
     """
-    enter = Join.__enter__
-    notify = Join.notify_join_context
-    answer = _DDPJoinHook.main_hook
-    find_rank = DistributedDataParallel._find_common_rank
-    idle = 0  # how many forwards of other ranks this one has only answered, in the present block
+    original_enter = Join.__enter__
+    original_notify = Join.notify_join_context
+    original_main_hook = _DDPJoinHook.main_hook
+    original_find_rank = DistributedDataParallel._find_common_rank
+    idle_steps = 0  # how many forwards of other ranks this one has only answered, in the present block
 
-    def begin(self: Join) -> object:
-        nonlocal idle
+    def enter_join(self: Join) -> object:
+        nonlocal idle_steps
         if self._enable and isinstance(self._process_group, GradientGroup):
             # Idle ranks do not answer the collectives between two steps.
             if replicas.rules.trains_alone or (replicas.ranks.size > 1 and replicas.rules.least > 1):
@@ -201,42 +207,43 @@ def _adapt_join(engine: ReplicaEngine, replicas: Replicas) -> None:
                     "join() needs quorum.algorithm: ddp, and quorum.min_replicas: 1 if a replica has several ranks. Or"
                     " give all ranks the same number of batches, for example with DistributedSampler"
                 )
-            idle = 0
+            idle_steps = 0
             engine.require_even(UNEVEN)
-        return enter(self)
+        return original_enter(self)
 
-    def answer_others(self: _DDPJoinHook) -> None:
-        nonlocal idle
+    def main_hook(self: _DDPJoinHook) -> None:
+        nonlocal idle_steps
         if isinstance(self.ddp.process_group, GradientGroup):
-            idle += 1
+            idle_steps += 1
             engine.end_protection(UNEVEN)
-        answer(self)
+        original_main_hook(self)
 
-    def find_living(self: DistributedDataParallel, rank: int, is_candidate: bool) -> object:
+    def find_common_rank(self: DistributedDataParallel, rank: int, is_candidate: bool) -> object:
         """Return the living rank that has trained longest. torch's own choice fails if the last one has died."""
         group = self.process_group
         if not isinstance(group, GradientGroup):
-            return find_rank(self, rank, is_candidate)
-        order = torch.tensor([group.rank() - idle * group.size()], device="cpu")
-        dist.all_reduce(order, dist.ReduceOp.MAX, group)
+            return original_find_rank(self, rank, is_candidate)
+        priority = torch.tensor([group.rank() - idle_steps * group.size()], device="cpu")
+        dist.all_reduce(priority, dist.ReduceOp.MAX, group)
         with engine.ours:
-            return int(order) % int(group.size())
+            return int(priority) % int(group.size())
 
-    def count_training(joinable: Joinable) -> dist.Work:
-        work = notify(joinable)
+    def notify_join_context(joinable: Joinable) -> dist.Work:
+        work = original_notify(joinable)
         if work is None or not isinstance(joinable.join_process_group, GradientGroup):
             return work
         joinable.join_process_group.keep_weight()
         with engine.ours:
-            if int(work.result()[0]) < joinable.join_process_group.size():
+            num_active_ranks = int(work.result()[0])
+            if num_active_ranks < joinable.join_process_group.size():
                 engine.end_protection(UNEVEN)
         # The reducer can not read the result of a work that is written in Python.
         return torch._C._distributed_c10d._create_work_from_future(work.get_future())
 
-    patches.put(table.ELASTIC_DDP, Join, "__enter__", begin)
-    patches.put(table.ELASTIC_DDP, Join, "notify_join_context", staticmethod(count_training))
-    patches.put(table.ELASTIC_DDP, _DDPJoinHook, "main_hook", answer_others)
-    patches.put(table.ELASTIC_DDP, DistributedDataParallel, "_find_common_rank", find_living)
+    patches.put(table.ELASTIC_DDP, Join, "__enter__", enter_join)
+    patches.put(table.ELASTIC_DDP, Join, "notify_join_context", staticmethod(notify_join_context))
+    patches.put(table.ELASTIC_DDP, _DDPJoinHook, "main_hook", main_hook)
+    patches.put(table.ELASTIC_DDP, DistributedDataParallel, "_find_common_rank", find_common_rank)
 
 
 def _save_together(saver: ModuleType) -> None:
@@ -245,37 +252,39 @@ def _save_together(saver: ModuleType) -> None:
     original = saver._save_state_dict
 
     @functools.wraps(original)
-    def save(*args: object, **settings: object) -> object:
-        given = inspect.signature(original).bind(*args, **settings).arguments
-        group = given.get("process_group") or dist.group.WORLD
-        if given.get("no_dist") or not isinstance(group, ProgramGroup):
-            return original(*args, **settings)
+    def save(*args: object, **kwargs: object) -> object:
+        arguments = inspect.signature(original).bind(*args, **kwargs).arguments
+        group = arguments.get("process_group") or dist.group.WORLD
+        if arguments.get("no_dist") or not isinstance(group, ProgramGroup):
+            return original(*args, **kwargs)
         with group.needing_all(_SAVES):
             group.barrier()  # before the folder is created, which a program may take for its newest checkpoint
-            return original(*args, **settings)
+            return original(*args, **kwargs)
 
     class BlockingExecutor:
         """Runs ``async_save`` at once, because only one thread at a time may meet the other replicas."""
 
-        def execute_save(self, staged: object, **settings: object) -> Future[object]:
-            saved: Future[object] = Future()
+        def execute_save(self, staged: object, **kwargs: object) -> Future[object]:
+            future: Future[object] = Future()
             try:
-                saved.set_result(saver.save(staged.result() if isinstance(staged, Future) else staged, **settings))
+                state_dict = staged.result() if isinstance(staged, Future) else staged
+                future.set_result(saver.save(state_dict, **kwargs))
             except (Exception, dist.checkpoint.CheckpointException) as error:
-                saved.set_exception(error)
-            return saved
+                future.set_exception(error)
+            return future
 
-    def needing_all(collective: Callable[..., object]) -> Callable[..., object]:
+    def with_all_slots(collective: Callable[..., object]) -> Callable[..., object]:
         @functools.wraps(collective)
-        def call(self: dist.checkpoint.utils._DistWrapper, *args: object, **settings: object) -> object:
+        def call(self: dist.checkpoint.utils._DistWrapper, *args: object, **kwargs: object) -> object:
             group = self.group or dist.group.WORLD
-            with group.needing_all(_SAVES) if isinstance(group, ProgramGroup) else nullcontext():
-                return collective(self, *args, **settings)
+            guard = group.needing_all(_SAVES) if isinstance(group, ProgramGroup) else nullcontext()
+            with guard:
+                return collective(self, *args, **kwargs)
 
         return call
 
     for name in ("gather_object", "scatter_object"):  # Megatron calls these without ``save``
-        patches.put(table.ELASTIC_FILES, saver._DistWrapper, name, needing_all(getattr(saver._DistWrapper, name)))
+        patches.put(table.ELASTIC_FILES, saver._DistWrapper, name, with_all_slots(getattr(saver._DistWrapper, name)))
     patches.put(table.ELASTIC_FILES, saver, "_save_state_dict", save)
     for name in ("_ThreadBasedAsyncCheckpointExecutor", "_ProcessBasedAsyncCheckpointExecutor"):
         patches.put(table.ELASTIC_FILES, saver, name, BlockingExecutor)
@@ -285,10 +294,12 @@ def _load_alone(loader: ModuleType) -> None:
     """Let each rank read a distributed checkpoint by itself, because a new replica does that while the others train."""
     original = loader._DistWrapper
 
-    def without_collectives(*args: object, **settings: object) -> object:
-        ranks = original(*args, **settings)
-        if isinstance(ranks.group or dist.group.WORLD, ProgramGroup):
-            ranks.use_dist, ranks.is_coordinator = False, True  # its rank stays: files may be named by it
-        return ranks
+    def without_collectives(*args: object, **kwargs: object) -> object:
+        dist_wrapper = original(*args, **kwargs)
+        if isinstance(dist_wrapper.group or dist.group.WORLD, ProgramGroup):
+            # Its rank stays: files may be named by it.
+            dist_wrapper.use_dist = False
+            dist_wrapper.is_coordinator = True
+        return dist_wrapper
 
     patches.put(table.ELASTIC_FILES, loader, "_DistWrapper", without_collectives)

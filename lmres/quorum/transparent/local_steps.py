@@ -20,7 +20,7 @@ from lmres.adapters.replica.engine import ReplicaEngine
 from lmres.quorum.collectives.device import restorer
 from lmres.quorum.collectives.gloo import reducing
 from lmres.quorum.collectives.gradients import equalize_copies
-from lmres.quorum.collectives.reductions import Reduction, Reductions, local_part
+from lmres.quorum.collectives.reductions import Reduction, Reductions, local_part, no_scaling
 from lmres.quorum.collectives.replicas import Replicas
 
 OUTER_RATE = 0.7
@@ -45,12 +45,12 @@ class LocalSteps:
 
     def state_dict(self) -> dict[str, list[torch.Tensor]]:
         parameters = _tensors("parameters", self._models())
-        return {place: list(self._outer[each]) for place, each in parameters.items() if each in self._outer}
+        return {key: list(self._outer[parameter]) for key, parameter in parameters.items() if parameter in self._outer}
 
     def load_state_dict(self, state: dict[str, list[torch.Tensor]]) -> None:
-        for place, parameter in _tensors("parameters", self._models()).items():
-            if place in state:
-                self._outer[parameter] = tuple(state[place])
+        for key, parameter in _tensors("parameters", self._models()).items():
+            if key in state:
+                self._outer[parameter] = tuple(state[key])
 
     def averaged(self) -> list[torch.nn.Module]:
         """Return the models that were averaged at this boundary."""
@@ -58,54 +58,70 @@ class LocalSteps:
 
     def at_boundary(self, step: int) -> None:
         """Average if it is time to. ``step`` steps are over."""
-        if not step or step % self._replicas.rules.enters_every:
+        if step == 0 or step % self._replicas.rules.enters_every != 0:
             return
+
         models = self._trained()
         self._ages = tuple(models)
         parameters = list(_tensors("parameters", models).values())
-        buffers = [each for each in _tensors("buffers", models).values() if each.is_floating_point()]
-        tensors = [local_part(each) for each in (*parameters, *buffers)]
-        self._reduce(tensors, dist.AllreduceOptions(), scale=lambda living: 1 / living)
+        buffers = [buffer for buffer in _tensors("buffers", models).values() if buffer.is_floating_point()]
+        shards = [local_part(tensor) for tensor in (*parameters, *buffers)]
+        self._reduce(shards, dist.AllreduceOptions(), scale=lambda num_replicas: 1 / num_replicas)
+
         if self._replicas.ranks.size > 1:  # a replica that has died may be in the mean of one rank, and not of another
-            modules = (part for model in models.values() for part in model.modules())
-            copies = dict(enumerate(part for part in modules if isinstance(part, DistributedDataParallel)))
-            calls = (([local_part(each)], dist.BroadcastOptions()) for each in _tensors("parameters", copies).values())
-            self._replicas.ranks.run("broadcast", *calls)  # from rank 0
-            equalize_copies(each for model in models.values() for each in model.parameters())
+            self._sync_within_replica(models)
         if self._is_diloco:
             self._move(parameters)
+
+    def _sync_within_replica(self, models: Mapping[int, torch.nn.Module]) -> None:
+        """Make the parameters that several ranks of this replica hold identical on these ranks."""
+        modules = (module for model in models.values() for module in model.modules())
+        ddp_modules = [module for module in modules if isinstance(module, DistributedDataParallel)]
+        ddp_parameters = _tensors("parameters", dict(enumerate(ddp_modules))).values()
+        calls = (([local_part(parameter)], dist.BroadcastOptions()) for parameter in ddp_parameters)
+        self._replicas.ranks.run("broadcast", *calls)  # from rank 0
+        equalize_copies(parameter for model in models.values() for parameter in model.parameters())
 
     def _models(self) -> dict[int, torch.nn.Module]:
         """Return the models that the program has used, by their age: 0 for the newest. So a model has the same number
         on all ranks, also if one of them has called another one before, for example to print a summary."""
         roots = self._engine.roots
-        models = {roots.count - n: root for n, _, root in roots.all() if isinstance(root, torch.nn.Module)}
+        models = {roots.count - number: root for number, _, root in roots.all() if isinstance(root, torch.nn.Module)}
         return {age: models[age] for age in sorted(models) if age < MAX_MODELS}
 
     def _trained(self) -> dict[int, torch.nn.Module]:
         """Return the models that have changed since the last average. All ranks agree on them, because Python frees a
         model that the program has dropped at another time on each rank."""
         models = self._models()
-        notes = [[age in models, age in models and self._is_common(models[age])] for age in range(MAX_MODELS)]
-        agreed = torch.tensor(notes, dtype=torch.int32, device="cpu")
-        self._reduce([agreed], reducing(dist.ReduceOp.MIN))
-        denied = self._replicas.ranks.max_of(*(not note for note in agreed.flatten().tolist()))
-        is_dropped = denied[::2]
-        has_changed = denied[1::2]
+        flags = []
+        for age in range(MAX_MODELS):
+            exists = age in models
+            is_unchanged = exists and self._is_common(models[age])
+            flags.append([exists, is_unchanged])
+
+        true_in_lane = torch.tensor(flags, dtype=torch.int32, device="cpu")
+        self._reduce([true_in_lane], reducing(dist.ReduceOp.MIN))
+        false_in_lane = [not flag for flag in true_in_lane.flatten().tolist()]
+        false_on_any_rank = self._replicas.ranks.max_of(*false_in_lane)
+        is_dropped = false_on_any_rank[::2]
+        has_changed = false_on_any_rank[1::2]
         return {age: model for age, model in models.items() if has_changed[age] and not is_dropped[age]}
 
     def _is_common(self, model: torch.nn.Module) -> bool:
         """Return whether this model is still what all replicas have in common."""
-        return all(
-            p in self._outer and torch.equal(bits(self._outer[p][0].to(p.device)), bits(local_part(p).detach()))
-            for p in model.parameters()
-        )
+        for parameter in model.parameters():
+            if parameter not in self._outer:
+                return False
+            global_value, _ = self._outer[parameter]
+            if not torch.equal(bits(global_value.to(parameter.device)), bits(local_part(parameter).detach())):
+                return False
+        return True
 
     def _reduce(
         self,
         tensors: Sequence[torch.Tensor],
         options: dist.AllreduceOptions,
-        scale: Callable[[int], float] = lambda living: 1.0,
+        scale: Callable[[int], float] = no_scaling,
     ) -> None:
         for tensor in tensors:
             self._reductions.start(Reduction(tensor=tensor, restore=restorer(tensor), options=options, scale=scale))
@@ -119,21 +135,28 @@ class LocalSteps:
             if parameter not in self._outer:
                 self._outer[parameter] = mean.to("cpu", copy=True), torch.zeros_like(mean, device="cpu")
                 continue
-            kept = self._outer[parameter]
-            common, momentum = (each.to(mean.device) for each in kept)
+
+            host_state = self._outer[parameter]
+            global_value, momentum = (tensor.to(mean.device) for tensor in host_state)
             # A mask such as -inf in a bias takes no outer step: the difference of two infinities is NaN.
-            is_finite = common.isfinite() & mean.isfinite()
-            common.copy_(torch.where(is_finite, common, mean))
-            gradient = torch.where(is_finite, common - mean, 0)
-            momentum.mul_(OUTER_MOMENTUM).add_(gradient)
-            common.sub_(gradient.add_(momentum, alpha=OUTER_MOMENTUM), alpha=OUTER_RATE)
-            mean.copy_(common)
-            for place, moved in zip(kept, (common, momentum), strict=True):
-                place.copy_(moved)  # nothing to do on the CPU
+            is_finite = global_value.isfinite() & mean.isfinite()
+            global_value.copy_(torch.where(is_finite, global_value, mean))
+            pseudo_gradient = torch.where(is_finite, global_value - mean, 0)
+            momentum.mul_(OUTER_MOMENTUM).add_(pseudo_gradient)
+            global_value.sub_(pseudo_gradient.add_(momentum, alpha=OUTER_MOMENTUM), alpha=OUTER_RATE)
+            mean.copy_(global_value)
+
+            for host_tensor, updated in zip(host_state, (global_value, momentum), strict=True):
+                host_tensor.copy_(updated)  # nothing to do on the CPU
 
 
 def _tensors(kind: str, models: Mapping[int, torch.nn.Module]) -> dict[str, torch.Tensor]:
     """Return the parameters or buffers by their place. Each has only its first one."""
-    places = {f"{n}.{i}": each for n, model in models.items() for i, each in enumerate(getattr(model, kind)())}
-    first = {id(each): place for place, each in reversed(places.items())}
-    return {place: each for place, each in places.items() if first[id(each)] == place}
+    tensors = {}
+    seen_ids = set()
+    for number, model in models.items():
+        for index, tensor in enumerate(getattr(model, kind)()):
+            if id(tensor) not in seen_ids:
+                seen_ids.add(id(tensor))
+                tensors[f"{number}.{index}"] = tensor
+    return tensors
