@@ -27,9 +27,9 @@ Lack: TypeAlias = Literal["", "state", "copies", "replay"]
 SEPARATE_BYTES: Final = 64 << 20
 WITHOUT_ANCHORS: Final = "use a checkpoint.durable.directory, or set detection.corruption.replay to false"
 NO_MEMORY_FOR: Final = {
-    "state": "no memory for the training state, so it is not protected",
-    "copies": "no memory for the copies of other hosts",
-    "replay": "no memory for the older states that replay certifies",
+    "state": "no memory for snapshots, so the training state is not protected",
+    "copies": "no memory for copies of other hosts' snapshots",
+    "replay": "no memory for the older snapshots used to roll back after silent data corruption",
 }
 
 
@@ -82,40 +82,50 @@ class MemoryBudget:
 
 def budget(needs: MemoryNeeds, limit: int) -> MemoryBudget:
     """Return what fits into ``limit`` bytes."""
-    shared = {rank.content: rank.shared for rank in sorted(needs.ranks, key=lambda rank: rank.shared)}  # the largest
-    state = sum(shared.values()) + sum(rank.own for rank in needs.ranks)
-    copies = sum(needs.copies)
-    separate = max(state, sum(rank.shared + rank.own for rank in needs.ranks))
+    ranks_by_size = sorted(needs.ranks, key=lambda rank: rank.shared)
+    shared_sizes = {rank.content: rank.shared for rank in ranks_by_size}  # the largest
+    state_bytes = sum(shared_sizes.values()) + sum(rank.own for rank in needs.ranks)
+    copies_bytes = sum(needs.copies)
+    separate_bytes = max(state_bytes, sum(rank.shared + rank.own for rank in needs.ranks))
     if needs.expected_copies is None:
-        expected = needs.peers * state
+        expected_bytes = needs.peers * state_bytes
     else:
-        expected = needs.expected_copies
-    most = BUFFERS_WITH_ANCHORS if needs.replay else BUFFERS_PER_RANK
+        expected_bytes = needs.expected_copies
+    max_buffers = BUFFERS_WITH_ANCHORS if needs.replay else BUFFERS_PER_RANK
 
-    def given(buffers: int, hosts: int, lacks: Lack = "", needed: int = 0, *, once: bool = True) -> MemoryBudget:
+    def make_budget(
+        buffers: int, hosts: int, lacks: Lack = "", needed_bytes: int = 0, *, stores_once: bool = True
+    ) -> MemoryBudget:
+        local_bytes = state_bytes if stores_once else separate_bytes
         return MemoryBudget(
             buffers=buffers,
             hosts=hosts,
-            stores_once=once,
-            state_bytes=state,
-            copies_bytes=copies,
-            total_bytes=buffers * ((state if once else separate) + sum(needs.copies[:hosts])),
+            stores_once=stores_once,
+            state_bytes=state_bytes,
+            copies_bytes=copies_bytes,
+            total_bytes=buffers * (local_bytes + sum(needs.copies[:hosts])),
             lacks=lacks,
-            needed_bytes=needed,
+            needed_bytes=needed_bytes,
         )
 
     hosts = len(needs.copies)
-    if BUFFERS_PER_RANK * state > limit:
-        return given(0, 0, "state", BUFFERS_PER_RANK * state)
-    if BUFFERS_PER_RANK * (state + copies) > limit:
-        held = max(count for count in range(hosts) if BUFFERS_PER_RANK * (state + sum(needs.copies[:count])) <= limit)
-        return given(BUFFERS_PER_RANK, held, "copies", BUFFERS_PER_RANK * (state + copies))
-    if most * (state + copies) > limit:
-        return given(BUFFERS_PER_RANK, hosts, "replay", most * (state + copies))
-    if most * (state + expected) > limit:
-        return given(BUFFERS_PER_RANK, hosts)
-    is_tight = most * (separate + max(copies, expected, needs.peers * separate)) > limit
-    return given(most, hosts, once=is_tight or most * (separate - state) > SEPARATE_BYTES)
+    combined_bytes = state_bytes + copies_bytes
+    if BUFFERS_PER_RANK * state_bytes > limit:
+        return make_budget(0, 0, "state", BUFFERS_PER_RANK * state_bytes)
+    if BUFFERS_PER_RANK * combined_bytes > limit:
+        fitting_hosts = max(
+            count for count in range(hosts) if BUFFERS_PER_RANK * (state_bytes + sum(needs.copies[:count])) <= limit
+        )
+        return make_budget(BUFFERS_PER_RANK, fitting_hosts, "copies", BUFFERS_PER_RANK * combined_bytes)
+    if max_buffers * combined_bytes > limit:
+        return make_budget(BUFFERS_PER_RANK, hosts, "replay", max_buffers * combined_bytes)
+    if max_buffers * (state_bytes + expected_bytes) > limit:
+        return make_budget(BUFFERS_PER_RANK, hosts)
+
+    worst_copies_bytes = max(copies_bytes, expected_bytes, needs.peers * separate_bytes)
+    is_tight = max_buffers * (separate_bytes + worst_copies_bytes) > limit
+    duplicate_bytes = max_buffers * (separate_bytes - state_bytes)
+    return make_budget(max_buffers, hosts, stores_once=is_tight or duplicate_bytes > SEPARATE_BYTES)
 
 
 def memory_factor(*, shards: int, replicas: int, replay: bool, files: bool) -> int:
@@ -125,22 +135,33 @@ def memory_factor(*, shards: int, replicas: int, replay: bool, files: bool) -> i
     this host lacks. ``replicas``: as in the policy. ``replay``: its older states are in memory. ``files``: a write to
     files lasts beyond the next capture, so its snapshot is copied once more.
     """
-    return (BUFFERS_WITH_ANCHORS if replay else BUFFERS_PER_RANK) * min(replicas, shards) + files
+    buffers = BUFFERS_WITH_ANCHORS if replay else BUFFERS_PER_RANK
+    factor = buffers * min(replicas, shards)
+    if files:
+        factor += 1
+    return factor
 
 
 def shortage(found: MemoryBudget, room: MemoryRoom) -> str:
     """Return what does not fit, in numbers, and which setting changes that. Empty if everything fits."""
     if not found.lacks:
         return ""
-    state = size_text(found.state_bytes)
-    copies = size_text(found.copies_bytes)
-    both = f"this host's state ({state}) and of its copies for other hosts ({copies})"
-    what, instead = {
-        "state": (f"two buffers of this host's state ({state}, with what ranks share counted once)", "use more hosts"),
-        "copies": (f"two buffers of {both}", "lower checkpoint.replicas"),
-        "replay": (f"four buffers of {both}", WITHOUT_ANCHORS),
-    }[found.lacks]
-    return f"{what} need {size_text(found.needed_bytes)} of host memory, but {room.advice(found.needed_bytes, instead)}"
+
+    state_size = size_text(found.state_bytes)
+    copies_size = size_text(found.copies_bytes)
+    state_and_copies = f"this host's state ({state_size}) and its copies of other hosts' snapshots ({copies_size})"
+    if found.lacks == "state":
+        buffers = f"two snapshot buffers for this host's state ({state_size}, counting replicated tensors once)"
+        alternative = "use more hosts"
+    elif found.lacks == "copies":
+        buffers = f"two snapshot buffers for {state_and_copies}"
+        alternative = "lower checkpoint.replicas"
+    else:
+        buffers = f"four snapshot buffers for {state_and_copies}"
+        alternative = WITHOUT_ANCHORS
+
+    advice = room.advice(found.needed_bytes, alternative)
+    return f"{buffers} need {size_text(found.needed_bytes)} of host memory, but {advice}"
 
 
 def match_sizes(wanted: Iterable[int], there: Iterable[int]) -> tuple[list[int], list[int]]:
@@ -150,4 +171,6 @@ def match_sizes(wanted: Iterable[int], there: Iterable[int]) -> tuple[list[int],
     """
     needed = Counter(wanted)
     present = Counter(there)
-    return list((needed - present).elements()), list((present - needed).elements())
+    missing = needed - present
+    surplus = present - needed
+    return list(missing.elements()), list(surplus.elements())

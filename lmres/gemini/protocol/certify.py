@@ -39,6 +39,7 @@ NOT_FINITE = "not finite"
 _MAX_KEYS = 16
 _MAX_REPLAYS = 3
 _CLEARED = 2
+_PROGRAM_CAUSE = "which points to the program rather than a hardware fault"
 _ReplicaSets: TypeAlias = tuple[frozenset[int], ...]
 
 
@@ -122,8 +123,10 @@ class _Turn:
     def note(self, replayed: Replayed, *, is_compared: bool) -> None:
         if is_compared:
             self.equal_at[replayed.part] = replayed.step
-        if bool(self.compared >> replayed.part & 1) != is_compared:
-            self.compared ^= 1 << replayed.part
+        part_bit = 1 << replayed.part
+        was_compared = bool(self.compared & part_bit)
+        if was_compared != is_compared:
+            self.compared ^= part_bit
             self.share += replayed.share if is_compared else -replayed.share
 
 
@@ -187,8 +190,8 @@ class _Group:
 
     def cover(self, check: Literal["state", "replay"], ranks: frozenset[int], reason: str = "") -> None:
         """Report that a check covers these ranks, and no others."""
-        alone = tuple(sorted(self.ranks - ranks))
-        self.coverage.append(Covered(check=check, ranks=tuple(sorted(ranks)), alone=alone, reason=reason))
+        uncovered = tuple(sorted(self.ranks - ranks))
+        self.coverage.append(Covered(check=check, ranks=tuple(sorted(ranks)), alone=uncovered, reason=reason))
 
     @property
     def has_room(self) -> bool:
@@ -215,7 +218,8 @@ class Certifier:
     learned: LearnedChecks = field(default_factory=LearnedChecks)
 
     def __post_init__(self) -> None:
-        self.group = group = _Group(self.members)
+        group = _Group(self.members)
+        self.group = group
         self.states = _StateCheck(group, self.learned, base=self.base, holds_back=self.holds_back)
         self.replays = _ReplayCheck(group, self.learned, origin=self.origin, base=self.base, certified=self.certified)
         if self.in_files and not self.replays.passed:  # else a program without replays would keep its base for ever
@@ -233,10 +237,12 @@ class Certifier:
         """Add what a vault reports. ``ranks``: those of this vault. ``room``: it has memory for the two kept keys."""
         self.group.by_node[node_id] = frozenset(ranks)
         self.group.rooms[node_id] = room or self.in_files
-        for key, found in prints.items():
+
+        for key, digests_by_rank in prints.items():
             if key.origin == self.origin or key == self.base:
-                self.states.digests.setdefault(key, {}).update(found)
+                self.states.digests.setdefault(key, {}).update(digests_by_rank)
         self.states.digests = dict(sorted(self.states.digests.items())[-_MAX_KEYS:])
+
         for rank, replayed in replays:
             if replayed.step > self.replays.replayed_to:
                 self.replays.waiting.setdefault(replayed.step, {}).setdefault(rank, replayed)
@@ -248,7 +254,7 @@ class Certifier:
         is_allowed = self.states.allows(key, safe, (*self.replays.kept, *self.replays.held, *ordered))
         if self.late and not knew_replicas and self.states.knows_replicas:
             self.replays.replayed_to = key.step  # some ranks reported their earlier ones to the coordinator that died
-            self.replays.waiting = {step: found for step, found in self.replays.waiting.items() if step > key.step}
+            self.replays.waiting = {step: results for step, results in self.replays.waiting.items() if step > key.step}
         return is_allowed
 
     def excuses(self, key: Key, safe: Key | None) -> bool:
@@ -262,25 +268,39 @@ class Certifier:
         """Update the kept keys and compare replays, after each report. ``files``, ``certified``: see ``FileOrders``."""
         states = self.states
         states.find_not_finite(safe)
+
         is_in_buffers = safe is not None and (self.late or safe == self.base or safe.origin == self.origin)
-        held = files if self.in_files else (*self.replays.kept, safe if is_in_buffers else None)
-        self.replays.hold([key for key in held if key and key not in states.differing], certified)
-        if safe is not None:
-            if not states.differing and (states.replica_sets is not None or not self.late):  # else a key shows them
-                self.replays.compare(safe, states.replica_sets or ())
-            states.digests = {key: found for key, found in states.digests.items() if key >= safe or key == self.base}
+        if self.in_files:
+            available_keys = files
+        elif safe is not None and is_in_buffers:
+            available_keys = (*self.replays.kept, safe)
+        else:
+            available_keys = self.replays.kept
+        self.replays.hold([key for key in available_keys if key not in states.differing], certified)
+
+        if safe is None:
+            return
+        awaits_replica_sets = self.late and states.replica_sets is None  # the next key shows them
+        if not states.differing and not awaits_replica_sets:
+            self.replays.compare(safe, states.replica_sets or ())
+        states.digests = {key: digests for key, digests in states.digests.items() if key >= safe or key == self.base}
 
     def hand_on(self) -> LearnedChecks:
         """Return what the next generation needs to know."""
-        first = min(self.states.differing.items(), default=None)
-        is_undecided = first is not None and not _outvoted(_groups(first[1]))
-        is_equal = self.states.has_passed and bool(self.states.replica_sets) and first is None
+        first_mismatch = min(self.states.differing.items(), default=None)
+        tied_mismatch = self.learned.questioned
+        if first_mismatch is not None:
+            _, digests = first_mismatch
+            if not _outvoted(_groups(digests)):
+                tied_mismatch = first_mismatch
+
+        is_equal = self.states.has_passed and bool(self.states.replica_sets) and first_mismatch is None
         part, step, ranks = self.replays.suspected
         return replace(
             self.learned,
-            questioned=first if is_undecided else self.learned.questioned,
-            differed=first or self.learned.differed,
-            has_recurred=first is not None and self.states.is_deferring,
+            questioned=tied_mismatch,
+            differed=first_mismatch or self.learned.differed,
+            has_recurred=first_mismatch is not None and self.states.is_deferring,
             were_equal=self.states.were_equal or (is_equal and not self.states.is_deferring),
             doubted=part,
             doubted_at=step,
@@ -317,45 +337,61 @@ class _StateCheck:
         """See ``Certifier.allows``. ``kept``: older keys that stay verified."""
         if key in self.differing:
             return not self._holds_back
+
         if self.replica_sets is None and self._base is not None:
-            of_base = self.digests.get(self._base, {})
-            if self._learn(of_base, by_layout=False) == self._group.ranks and all(e.finite for e in of_base.values()):
+            base_digests = self.digests.get(self._base, {})
+            covered = self._learn(base_digests, by_layout=False)
+            if covered == self._group.ranks and all(entry.finite for entry in base_digests.values()):
                 self.verified.add(self._base)
         reported = _comparable(self.digests.get(key, {}))
         if self.replica_sets is None and reported:
             self._learn(reported, by_layout=True)
+
         replicas = list(self._replicas(reported))
         unequal = [group for group in replicas if len({reported[rank].digest for rank in group}) > 1]
-        is_finite = not any(reported[rank].digest == NOT_FINITE for group in unequal for rank in group)
-        if len(unequal) > 1 and is_finite and not self.were_equal:
-            self._stop_comparing(f"at {key} several shards differ from their replicas at once")
-            return True
-        if unequal and is_finite and (reason := self._explain(unequal[0], reported)):
-            self._stop_comparing(f"before {key} {reason}")
-            return True
         if not unequal:
-            self._changes_when_equal |= {rank: entry.changes for rank, entry in reported.items()}
-            if replicas and key != self._base:
-                self.were_equal = False
-                self.has_passed = True
-            self._split_by_layout(reported)
-            alone = self._group.ranks - frozenset().union(*replicas)
-            if replicas and not alone and all(reported[rank].finite for rank in self._group.ranks):
-                self.verified = {*sorted(self.verified)[-_MAX_KEYS:], *self.verified.intersection(kept), key}
-            self._attribute_earlier(key, {rank: reported[rank] for group in replicas for rank in group})
+            self._on_match(key, reported, replicas, kept)
             return True
+
+        is_finite = not any(reported[rank].digest == NOT_FINITE for group in unequal for rank in group)
+        if is_finite:
+            if len(unequal) > 1 and not self.were_equal:
+                self._stop_comparing(f"at {key} several shards differ from their replicas at once, {_PROGRAM_CAUSE}")
+                return True
+            if reason := self._explain(unequal[0], reported):
+                self._stop_comparing(f"before {key} {reason}")
+                return True
         return self._differs(key, {rank: reported[rank].digest for rank in unequal[0]}, safe)
+
+    def _on_match(
+        self, key: Key, reported: Mapping[int, StateDigest], replicas: list[list[int]], kept: Collection[Key]
+    ) -> None:
+        """Record that all replicas agree at this key, and certify it if the comparison covers every rank."""
+        self._changes_when_equal |= {rank: entry.changes for rank, entry in reported.items()}
+        if replicas and key != self._base:
+            self.were_equal = False
+            self.has_passed = True
+        self._split_by_layout(reported)
+
+        uncovered = self._group.ranks - frozenset().union(*replicas)
+        if replicas and not uncovered and all(reported[rank].finite for rank in self._group.ranks):
+            recent_keys = sorted(self.verified)[-_MAX_KEYS:]
+            self.verified = {*recent_keys, *self.verified.intersection(kept), key}
+        self._attribute_earlier(key, {rank: reported[rank] for group in replicas for rank in group})
 
     def _explain(self, ranks: Iterable[int], reported: Mapping[int, StateDigest]) -> str:
         """Return how the program has let these replicas differ, or an empty string."""
         earlier = self._changes_when_equal
-        return explain_difference([reported[rank].changes.since(earlier.get(rank, ProgramChanges())) for rank in ranks])
+        changes = [reported[rank].changes.since(earlier.get(rank, ProgramChanges())) for rank in ranks]
+        return explain_difference(changes)
 
     def find_not_finite(self, safe: Key | None) -> None:
         """Find ranks that have no snapshot, since a value is not finite, while their replicas have one."""
         for key in sorted(key for key in self.digests if safe is None or key > safe):
             reported = _comparable(self.digests[key])
-            for group in self._replicas(reported) if self._group.ranks <= reported.keys() else ():
+            if not self._group.ranks <= reported.keys():
+                continue
+            for group in self._replicas(reported):
                 digests = {rank: reported[rank].digest for rank in group}
                 if NOT_FINITE in digests.values() and len(set(digests.values())) > 1 and key not in self.differing:
                     self._differs(key, digests, safe)
@@ -363,21 +399,25 @@ class _StateCheck:
     def _differs(self, key: Key, digests: dict[int, str], safe: Key | None) -> bool:
         groups = _groups(digests)
         all_differ = len(groups) > 2 and all(len(group) == 1 for group in groups) and NOT_FINITE not in digests.values()
-        earlier = [found for found in (self._learned.questioned, self._learned.differed) if found is not None]
+        earlier_mismatches = filter(None, (self._learned.questioned, self._learned.differed))
+        earlier_attempts = [attempt for earlier_key, attempt in earlier_mismatches if earlier_key.step == key.step]
         # A second fault at an earlier step changes all digests too, so that needs one more attempt.
-        needs_same_digests = self.is_deferring and not self._learned.has_recurred
-        same_step = [known for then, known in earlier if then.step == key.step]
-        is_again = any(known == digests if needs_same_digests else _is_repeated(known, digests) for known in same_step)
-        if (all_differ or is_again) and not self.were_equal:
+        if self.is_deferring and not self._learned.has_recurred:
+            is_reproduced = digests in earlier_attempts
+        else:
+            is_reproduced = any(_is_repeated(attempt, digests) for attempt in earlier_attempts)
+
+        if (all_differ or is_reproduced) and not self.were_equal:
             if all_differ:
-                why = "all replicas differ from each other"
+                reason = "all replicas differ from each other"
             else:
-                why = "replicas differ in the same way as before"
-            self._stop_comparing(f"at {key} {why}")
+                reason = "replicas differ in the same way as before"
+            self._stop_comparing(f"at {key} {reason}, {_PROGRAM_CAUSE}")
             return True
         if self._awaits_repeat(key, digests):
             self.is_deferring = True
             return False
+
         is_first = not self.differing
         self.differing[key] = digests
         if is_first:
@@ -394,10 +434,14 @@ class _StateCheck:
         """
         if self._learned.differed is None or not self._holds_back or self.were_equal:
             return False
-        then, known = self._learned.differed
-        if NOT_FINITE in (*known.values(), *digests.values()):
+        earlier_key, earlier_digests = self._learned.differed
+        if NOT_FINITE in (*earlier_digests.values(), *digests.values()):
             return False
-        return then.origin == self._learned.origin and key.step < then.step and _groups(known) == _groups(digests)
+        return (
+            earlier_key.origin == self._learned.origin
+            and key.step < earlier_key.step
+            and _groups(earlier_digests) == _groups(digests)
+        )
 
     def _stop_comparing(self, reason: str) -> None:
         self.replica_sets = ()
@@ -406,43 +450,60 @@ class _StateCheck:
 
     def _learn(self, reported: Mapping[int, StateDigest], *, by_layout: bool) -> frozenset[int]:
         """Take ranks with the same digest for replicas. Return those that have one."""
-        found: dict[tuple[str, str], set[int]] = {}
+        ranks_by_content: dict[tuple[str, str], set[int]] = {}
         for rank, entry in reported.items():
-            found.setdefault((entry.layout if by_layout else "", entry.digest), set()).add(rank)
-        self.replica_sets = tuple(frozenset(ranks) for ranks in found.values() if len(ranks) > 1)
+            layout = entry.layout if by_layout else ""
+            ranks_by_content.setdefault((layout, entry.digest), set()).add(rank)
+        self.replica_sets = tuple(frozenset(ranks) for ranks in ranks_by_content.values() if len(ranks) > 1)
         covered = frozenset().union(*self.replica_sets)
         self._group.cover("state", covered)
         return covered
 
     def _replicas(self, reported: Mapping[int, StateDigest]) -> Iterator[list[int]]:
         """Yield each group of ranks that must hold the same state now."""
-        for known in self.replica_sets or ():
-            yield from _same_layout(known & reported.keys(), reported)
+        for replica_set in self.replica_sets or ():
+            yield from _same_layout(replica_set & reported.keys(), reported)
 
     def _split_by_layout(self, reported: Mapping[int, StateDigest]) -> None:
         """Separate ranks that no longer hold the same tensors. They are not compared in a replay either."""
-        split: list[frozenset[int]] = []
-        for known in self.replica_sets or ():
-            is_reported = known <= reported.keys()
-            split += map(frozenset, _same_layout(known, reported)) if is_reported else [known]
-        before, after = (frozenset().union(*sets) for sets in (self.replica_sets or (), split))
-        self.replica_sets = tuple(split) if self.replica_sets is not None else None
-        if before != after:
-            self._group.cover("state", after, "the other ranks no longer hold the same tensors")
+        if self.replica_sets is None:
+            return
+
+        new_sets: list[frozenset[int]] = []
+        for replica_set in self.replica_sets:
+            if replica_set <= reported.keys():
+                new_sets += map(frozenset, _same_layout(replica_set, reported))
+            else:
+                new_sets.append(replica_set)
+
+        covered_before = frozenset().union(*self.replica_sets)
+        covered_after = frozenset().union(*new_sets)
+        self.replica_sets = tuple(new_sets)
+        if covered_before != covered_after:
+            self._group.cover("state", covered_after, "the other ranks no longer hold the same tensors")
 
     def _attribute_earlier(self, key: Key, now: Mapping[int, StateDigest]) -> None:
         """Find out who was wrong in an earlier generation: the rank that now gets another digest for the same step."""
-        if self._learned.questioned is None or self._learned.questioned[0].step != key.step:
+        if self._learned.questioned is None:
             return
-        before, then = self._learned.questioned
-        if not then.keys() <= now.keys():
+        earlier_key, earlier_digests = self._learned.questioned
+        if earlier_key.step != key.step or not earlier_digests.keys() <= now.keys():
             return
-        wrong = tuple(sorted(rank for rank in then if then[rank] not in (now[rank].digest, now[rank].checksum)))
-        if wrong and len(wrong) < len(then):
+
+        changed = [
+            rank for rank, digest in earlier_digests.items() if digest not in (now[rank].digest, now[rank].checksum)
+        ]
+        faulty_ranks = tuple(sorted(changed))
+        if faulty_ranks and len(faulty_ranks) < len(earlier_digests):
             self._learned.questioned = None
             self._group.findings.append(
                 ReplicaMismatch(
-                    check="again", key=key, groups=_groups(then), ranks=wrong, trusted=key, then=before.origin
+                    check="again",
+                    key=key,
+                    groups=_groups(earlier_digests),
+                    ranks=faulty_ranks,
+                    trusted=key,
+                    then=earlier_key.origin,
                 )
             )
 
@@ -456,18 +517,21 @@ class _ReplayCheck:
         self._group = group
         self._learned = learned
         self._origin = origin
-        passed = learned.passed.items() if base is not None and base.origin == learned.origin else ()
-        self._passed_before = {part: min(step, base.step) for part, step in passed if base is not None}
+        self._passed_before: dict[tuple[int, int], int] = {}
+        if base is not None and base.origin == learned.origin:
+            self._passed_before = {part: min(step, base.step) for part, step in learned.passed.items()}
         self.passed = dict(self._passed_before)  # steps, by ``parts`` and ``part``
         self._passed_to = -1  # all parts have passed at or after this step
-        self.anchor = self._inherited = base if certified else None
+        self.anchor = base if certified else None
+        self._inherited = self.anchor
         self.candidate = learned.candidate if self.passed else base
         self.held: Collection[Key] = ()
         self.suspected = learned.doubted, learned.doubted_at, learned.doubted_on
         self.waiting: dict[int, dict[int, Replayed]] = {}  # by step and rank
         self.replayed_to = -1
         self._turns: dict[int, _Turn] = {}  # by rank
-        self._has_reported_coverage = self._has_found = False
+        self._has_reported_coverage = False
+        self._has_found = False
         self._cleared = 0
 
     def hold(self, held: Collection[Key], certified: Key | None = None) -> None:
@@ -477,26 +541,31 @@ class _ReplayCheck:
         if not self._group.has_room and self.anchor not in held:  # a vault may have overwritten it
             self.anchor = None
         if certified is not None and (self.anchor is None or certified > self.anchor):
-            self.anchor = self._inherited = certified
+            self.anchor = certified
+            self._inherited = certified
+
         newer = [key for key in held if self.anchor is None or key > self.anchor]
         self.anchor = max((key for key in newer if key.step <= self._passed_to), default=self.anchor)
-        waiting = [key for key in newer if key.step > self._passed_to]
-        if self.candidate not in waiting:
-            self.candidate = max(waiting) if waiting and self.passed else None
+        uncertified = [key for key in newer if key.step > self._passed_to]
+        if self.candidate not in uncertified:
+            self.candidate = max(uncertified) if uncertified and self.passed else None
 
     def compare(self, safe: Key, replica_sets: _ReplicaSets) -> None:
         """Compare replays up to the newest step at which the states agree.
 
         A replay on a state with a flipped bit would look like wrong computing. Generated parameters need no state.
         """
-        everyone = self._group.ranks
+        all_ranks = self._group.ranks
         has_all_reported = self._group.members <= self._group.by_node.keys()
-        complete = [step for step, replays in self.waiting.items() if has_all_reported and everyone <= replays.keys()]
+        complete = [step for step, replays in self.waiting.items() if has_all_reported and all_ranks <= replays.keys()]
+        newest_complete = max(complete, default=-1)
+
         for step in sorted(self.waiting):
-            is_open = step > max(complete, default=-1)
-            if step > safe.step and (is_open or not all(each.is_generated for each in self.waiting[step].values())):
+            is_incomplete = step > newest_complete
+            results = self.waiting[step].values()
+            if step > safe.step and (is_incomplete or not all(result.is_generated for result in results)):
                 return
-            if is_open and len(self.waiting) <= _MAX_REPLAYS:
+            if is_incomplete and len(self.waiting) <= _MAX_REPLAYS:
                 return  # the other ranks may still report
             self.replayed_to = step
             self._compare_step(step, self.waiting.pop(step), replica_sets)
@@ -504,39 +573,43 @@ class _ReplayCheck:
     def _compare_step(self, step: int, replays: Mapping[int, Replayed], replica_sets: _ReplicaSets) -> None:
         """Compare the replays of one step among equals. A part that cannot be compared passes, if other parts of each
         rank are compared: ``replayed_share`` says how far a certificate goes."""
-        able = frozenset(
+        eligible_ranks = frozenset(
             rank for rank in replays if replays[rank].what and part_name(replays[rank].what) not in self._learned.unlike
         )
-        equals = [ranks for ranks in self._equals(able, replays, replica_sets) if len(ranks) > 1]
-        covered = frozenset(rank for ranks in equals for rank in ranks)
-        if not self._has_reported_coverage and able:
+        comparable_groups = [ranks for ranks in self._equals(eligible_ranks, replays, replica_sets) if len(ranks) > 1]
+        covered = frozenset(rank for ranks in comparable_groups for rank in ranks)
+        if not self._has_reported_coverage and eligible_ranks:
             self._has_reported_coverage = True
             self._group.cover("replay", covered)
+
         key = Key(step, self._origin)
-        well = True
-        equal = set[int]()
-        for ranks in equals:
-            unsteady = tuple(rank for rank in ranks if not replays[rank].steady)
+        has_passed = True
+        matching_ranks = set[int]()
+        for ranks in comparable_groups:
+            sample = replays[ranks[0]]
+            nondeterministic = tuple(rank for rank in ranks if not replays[rank].steady)
             digests = {rank: replays[rank].digest for rank in ranks if replays[rank].steady}
-            groups = _groups(self._held_to(part_name(replays[ranks[0]].what), digests, step))
-            equal.update(*(group for group in groups if len(group) > 1))
-            if unsteady:
-                well = False
+            groups = _groups(self._held_to(part_name(sample.what), digests, step))
+            matching_ranks.update(*(group for group in groups if len(group) > 1))
+            if nondeterministic:
+                has_passed = False
                 self._group.findings.append(
-                    ReplicaMismatch(check="once", key=key, groups=groups, ranks=unsteady, what=replays[ranks[0]].what)
+                    ReplicaMismatch(check="once", key=key, groups=groups, ranks=nondeterministic, what=sample.what)
                 )
             if len(groups) > 1:
-                well = False
-                self._differs(key, groups, replays[ranks[0]])
+                has_passed = False
+                self._differs(key, groups, sample)
             elif len(set(digests.values())) > 1:
-                well = False  # ranks that never agreed on this part
+                has_passed = False  # ranks that never agreed on this part
+
         for rank, replayed in replays.items():
             if rank not in self._turns or self._turns[rank].parts != replayed.parts:
                 self._turns[rank] = _Turn(replayed.parts)
-            self._turns[rank].note(replayed, is_compared=rank in equal)
-        if well and all(rank in self._turns and self._turns[rank].compared for rank in self._group.ranks):
-            if self._learned.doubted and self._learned.doubted_on <= equal:
-                self._clear(step, [replays[rank] for rank in sorted(self._learned.doubted_on or equal)])
+            self._turns[rank].note(replayed, is_compared=rank in matching_ranks)
+
+        if has_passed and all(rank in self._turns and self._turns[rank].compared for rank in self._group.ranks):
+            if self._learned.doubted and self._learned.doubted_on <= matching_ranks:
+                self._clear(step, [replays[rank] for rank in sorted(self._learned.doubted_on or matching_ranks)])
             self._pass(step, replays.values())
 
     def _equals(
@@ -544,58 +617,73 @@ class _ReplayCheck:
     ) -> Iterator[list[int]]:
         """Yield each group of ranks that have computed the same."""
         generated = frozenset(rank for rank in able if replays[rank].is_generated)
-        for known in (generated, *(replicas & able - generated for replicas in replica_sets)):
-            for ranks in _groups({rank: replays[rank].what for rank in known}):
-                if known is generated:
-                    yield from self._circles({rank: replays[rank] for rank in ranks})
-                else:
-                    yield list(ranks)
+        for ranks in _groups({rank: replays[rank].what for rank in generated}):
+            yield from self._circles({rank: replays[rank] for rank in ranks})
+
+        state_dependent = able - generated
+        for replica_set in replica_sets:
+            for ranks in _groups({rank: replays[rank].what for rank in replica_set & state_dependent}):
+                yield list(ranks)
 
     def _circles(self, replays: Mapping[int, Replayed]) -> Iterator[list[int]]:
         """Divide ranks by whom they agreed with at first. A rank that has agreed with none goes with the most. So do
         the ranks of one node that agree only with each other: the node may be wrong."""
         groups = _groups({rank: replayed.digest for rank, replayed in replays.items()})
-        first = groups[0][0]
-        outvoted = _outvoted(groups)
-        part = part_name(replays[first].what)
-        circles = self._learned.circles.setdefault(part, {})
-        for group in (group for group in groups if len(group) > 1):
-            nodes = (ranks for ranks in self._group.by_node.values() if not ranks.issuperset(groups[0]))
-            if circles.keys().isdisjoint(group) and group in outvoted and any(map(frozenset(group).issubset, nodes)):
-                self._estrange(part, frozenset(group), replays[first].step)
+        largest_group = groups[0]
+        reference_rank = largest_group[0]
+        minorities = _outvoted(groups)
+        part = part_name(replays[reference_rank].what)
+        cluster_ids = self._learned.circles.setdefault(part, {})
+
+        for group in groups:
+            if len(group) == 1:
                 continue
-            number = next((circles[rank] for rank in group if rank in circles), group[0])
-            circles.update({rank: number for rank in group if rank not in circles})
-        yield from map(list, _groups({rank: str(circles.get(rank, circles.get(first))) for rank in replays}))
+            is_new_minority = cluster_ids.keys().isdisjoint(group) and group in minorities
+            other_nodes = (ranks for ranks in self._group.by_node.values() if not ranks.issuperset(largest_group))
+            if is_new_minority and any(node_ranks.issuperset(group) for node_ranks in other_nodes):
+                self._estrange(part, frozenset(group), replays[reference_rank].step)
+                continue
+            cluster_id = next((cluster_ids[rank] for rank in group if rank in cluster_ids), group[0])
+            cluster_ids.update({rank: cluster_id for rank in group if rank not in cluster_ids})
+
+        default_id = cluster_ids.get(reference_rank)
+        for cluster in _groups({rank: str(cluster_ids.get(rank, default_id)) for rank in replays}):
+            yield list(cluster)
 
     @property
     def replayed_share(self) -> float:
         """Return the fraction of its parameters whose modules were compared, on the rank where it is least."""
         shares = (self._turns[rank].share if rank in self._turns else 0.0 for rank in self._group.ranks)
-        return max(0.0, math.floor(min(shares, default=0.0) * 10_000 + 1e-6) / 10_000)
+        smallest_share = min(shares, default=0.0)
+        rounded_down = math.floor(smallest_share * 10_000 + 1e-6) / 10_000
+        return max(0.0, rounded_down)
 
     def _held_to(self, part: str, digests: Mapping[int, str], step: int) -> dict[int, str]:
         """Return the digests of the ranks that must agree on this part, because they agreed on it before.
 
         This is learned when a rank is compared in the part for the first time.
         """
-        known = self._learned.agreed.get(part, frozenset())
-        strangers = self._learned.strangers.get(part, frozenset())
-        new = digests.keys() - known - strangers
-        if new:
-            alike = frozenset(r for group in _groups(digests) if len(set(group) - strangers) > 1 for r in group)
-            self._learned.agreed[part] = known = known | (new & alike)
-            self._estrange(part, frozenset(new - alike), step)
-        return {rank: digest for rank, digest in digests.items() if rank in known}
+        agreed_ranks = self._learned.agreed.get(part, frozenset())
+        excluded_ranks = self._learned.strangers.get(part, frozenset())
+        new_ranks = digests.keys() - agreed_ranks - excluded_ranks
+        if new_ranks:
+            agreeing_groups = [group for group in _groups(digests) if len(set(group) - excluded_ranks) > 1]
+            matching_ranks = frozenset().union(*agreeing_groups)
+            agreed_ranks = agreed_ranks | (new_ranks & matching_ranks)
+            self._learned.agreed[part] = agreed_ranks
+            self._estrange(part, frozenset(new_ranks - matching_ranks), step)
+        return {rank: digest for rank, digest in digests.items() if rank in agreed_ranks}
 
     def _estrange(self, part: str, ranks: frozenset[int], step: int) -> None:
-        known = self._learned.strangers.get(part, frozenset())
-        if new := ranks - known:
-            self._learned.strangers[part] = known | new
-            self._report_unlike(part, tuple(sorted(new)), f"since their first comparison at step {step}")
+        excluded_ranks = self._learned.strangers.get(part, frozenset())
+        if new_ranks := ranks - excluded_ranks:
+            self._learned.strangers[part] = excluded_ranks | new_ranks
+            self._report_unlike(part, tuple(sorted(new_ranks)), f"since their first comparison at step {step}")
 
     def _report_unlike(self, part: str, ranks: tuple[int, ...], when: str) -> None:
-        reason = f"{part}: these ranks compute different results {when}. The program causes it, so it is not compared"
+        reason = (
+            f"{part}: these ranks compute different results {when}, {_PROGRAM_CAUSE}, so this module is not compared"
+        )
         covered = tuple(sorted(self._learned.agreed.get(part, frozenset()) - frozenset(ranks)))
         self._group.coverage.append(Covered(check="replay", ranks=covered, alone=ranks, reason=reason))
 
@@ -603,19 +691,25 @@ class _ReplayCheck:
         """Note who differs. Report and return whether the program makes the difference: all ranks differ, or one
         differs on another node too."""
         all_differ = len(groups) > 2 and len(groups[0]) == 1
-        wrong = [rank for group in _outvoted(groups) for rank in group]
-        nodes = {rank: node for node, ranks in self._group.by_node.items() for rank in ranks}
-        before = self._learned.accused.setdefault(part, {})
-        again = [rank for rank in wrong if rank in before and before[rank] != nodes.get(rank, "")]
-        before.update({rank: nodes.get(rank, "") for rank in wrong})
-        if not all_differ and not again:
+        minority_ranks = [rank for group in _outvoted(groups) for rank in group]
+        node_by_rank = {rank: node for node, ranks in self._group.by_node.items() for rank in ranks}
+        previous_nodes = self._learned.accused.setdefault(part, {})
+        moved_ranks = [
+            rank
+            for rank in minority_ranks
+            if rank in previous_nodes and previous_nodes[rank] != node_by_rank.get(rank, "")
+        ]
+        previous_nodes.update({rank: node_by_rank.get(rank, "") for rank in minority_ranks})
+        if not all_differ and not moved_ranks:
             return False
+
         self._learned.unlike.add(part)
         if all_differ:
-            when = f"at step {step}, all different"
+            when = f"at step {step} (no two ranks agree)"
         else:
-            when = f"at step {step}, on another node too"
-        self._report_unlike(part, tuple(again) or tuple(sorted(r for group in groups for r in group)), when)
+            when = f"at step {step}, even after moving to another node"
+        affected_ranks = moved_ranks or sorted(rank for group in groups for rank in group)
+        self._report_unlike(part, tuple(affected_ranks), when)
         return True
 
     def _differs(self, key: Key, groups: tuple[tuple[int, ...], ...], one: Replayed) -> None:
@@ -623,35 +717,44 @@ class _ReplayCheck:
             return
         self._has_found = True
         self.suspected = part_name(one.what), key.step, frozenset().union(*groups)
+
         suspects = _outvoted(groups) or groups
-        turns = (self._turns.get(rank, _Turn(one.parts)) for group in suspects for rank in group)
-        before = self._passed_before.get((one.parts, one.part), -1)
-        right_at = min(self.passed.get((one.parts, one.part), -1), *(t.equal_at.get(one.part, before) for t in turns))
-        trusted = max((k for k in self.kept if k.step <= right_at or k == self._inherited), default=None)
-        self.passed, self._passed_to = {}, -1  # the kept keys stay now, and the next generation begins another round
+        coverages = (self._turns.get(rank, _Turn(one.parts)) for group in suspects for rank in group)
+        part_id = (one.parts, one.part)
+        inherited_step = self._passed_before.get(part_id, -1)
+        matched_steps = [coverage.equal_at.get(one.part, inherited_step) for coverage in coverages]
+        last_good_step = min(self.passed.get(part_id, -1), *matched_steps)
+        trusted_keys = [kept for kept in self.kept if kept.step <= last_good_step or kept == self._inherited]
+        trusted = max(trusted_keys, default=None)
+
+        # The kept keys stay now, and the next generation begins another replay pass.
+        self.passed = {}
+        self._passed_to = -1
         self._group.findings.append(
             ReplicaMismatch(check="replay", key=key, groups=groups, what=one.what, trusted=trusted)
         )
 
     def _clear(self, step: int, equal: Iterable[Replayed]) -> None:
         """Count a pass of the doubted part. ``equal``: the results of the doubted ranks, which have agreed."""
-        one = next((each for each in equal if part_name(each.what) == self._learned.doubted), None)
-        if one is not None and step >= self._learned.doubted_at:
+        suspect_result = next((result for result in equal if part_name(result.what) == self._learned.doubted), None)
+        if suspect_result is not None and step >= self._learned.doubted_at:
             self._cleared += 1
             if self._cleared == _CLEARED:
                 self.suspected = "", step, frozenset()
                 key = Key(step, self._origin)
-                self._group.findings.append(ReplicaMismatch(check="cleared", key=key, groups=(), what=one.what))
+                self._group.findings.append(
+                    ReplicaMismatch(check="cleared", key=key, groups=(), what=suspect_result.what)
+                )
 
     def _pass(self, step: int, replays: Iterable[Replayed]) -> None:
         if self._has_found:
             return
-        reached: dict[int, int] = {}
-        for each in replays:  # in their first turn, ranks may be at different parts
-            reached[each.parts] = min(each.part, reached.get(each.parts, each.part))
-        self.passed.update(dict.fromkeys(reached.items(), step))
-        lengths = {turn.parts for turn in self._turns.values()}
-        self._passed_to = min(self.passed.get((parts, part), -1) for parts in lengths for part in range(parts))
+        lowest_parts: dict[int, int] = {}
+        for result in replays:  # in their first turn, ranks may be at different parts
+            lowest_parts[result.parts] = min(result.part, lowest_parts.get(result.parts, result.part))
+        self.passed.update(dict.fromkeys(lowest_parts.items(), step))
+        part_counts = {coverage.parts for coverage in self._turns.values()}
+        self._passed_to = min(self.passed.get((parts, part), -1) for parts in part_counts for part in range(parts))
         self.hold(self.held)
 
     @property
@@ -669,9 +772,9 @@ def part_name(what: str) -> str:
 
 def _comparable(reported: Mapping[int, StateDigest]) -> dict[int, StateDigest]:
     """Fill in missing digests: that of a stored part with the same checksum on any host, else the checksum itself."""
-    stored = {entry.checksum: entry.digest for _, entry in sorted(reported.items()) if entry.digest}
+    digest_by_checksum = {entry.checksum: entry.digest for _, entry in sorted(reported.items()) if entry.digest}
     return {
-        rank: entry if entry.digest else replace(entry, digest=stored.get(entry.checksum, entry.checksum))
+        rank: entry if entry.digest else replace(entry, digest=digest_by_checksum.get(entry.checksum, entry.checksum))
         for rank, entry in reported.items()
     }
 
@@ -688,15 +791,17 @@ def _is_repeated(before: Mapping[int, str], now: Mapping[int, str]) -> bool:
 
 def _same_layout(ranks: Iterable[int], reported: Mapping[int, StateDigest]) -> list[list[int]]:
     """Return the groups of two or more of these ranks that hold the same tensors, by their lowest rank."""
-    return sorted(list(group) for group in _groups({rank: reported[rank].layout for rank in ranks}) if len(group) > 1)
+    groups = _groups({rank: reported[rank].layout for rank in ranks})
+    return sorted(list(group) for group in groups if len(group) > 1)
 
 
 def _groups(values: Mapping[int, str]) -> tuple[tuple[int, ...], ...]:
     """Group ranks by value. The largest group comes first, then the one with the lowest rank."""
-    found: dict[str, list[int]] = {}
+    ranks_by_value: dict[str, list[int]] = {}
     for rank in sorted(values):
-        found.setdefault(values[rank], []).append(rank)
-    return tuple(sorted((tuple(ranks) for ranks in found.values()), key=lambda ranks: (-len(ranks), ranks)))
+        ranks_by_value.setdefault(values[rank], []).append(rank)
+    groups = map(tuple, ranks_by_value.values())
+    return tuple(sorted(groups, key=lambda ranks: (-len(ranks), ranks)))
 
 
 def _outvoted(groups: tuple[tuple[int, ...], ...]) -> tuple[tuple[int, ...], ...]:

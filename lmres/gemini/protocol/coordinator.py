@@ -136,16 +136,18 @@ class GroupVerdict:
     unlike: Key | None = None
 
     def is_aborted(self, key: Key) -> bool:
-        newer = self.safe is None or key > self.safe
-        return newer and (key.step <= self.aborted_up_to or key in self.aborted)
+        is_newer = self.safe is None or key > self.safe
+        return is_newer and (key.step <= self.aborted_up_to or key in self.aborted)
 
     def reusable(self, held: Key | None) -> bool:
         """Return whether a buffer with this key may be overwritten.
 
         It may if it is empty, if its key is aborted, or if its key is older than the safe one and not kept.
         """
-        old = self.safe is not None and held is not None and held < self.safe and held not in self.kept
-        return held is None or old or self.is_aborted(held)
+        if held is None:
+            return True
+        is_superseded = self.safe is not None and held < self.safe and held not in self.kept
+        return is_superseded or self.is_aborted(held)
 
 
 @dataclass(slots=True)
@@ -194,8 +196,8 @@ class _NamedSteps:
         self._back_off(safe_step)
 
     def _back_off(self, safe_step: int) -> None:
-        do_workers_wait = safe_step < self.accepted and self.newest <= self.accepted
-        if self.margin and not do_workers_wait:
+        workers_blocked = safe_step < self.accepted and self.newest <= self.accepted
+        if self.margin and not workers_blocked:
             self.not_before = max(self.not_before, self.newest + 1 + self.margin)
 
 
@@ -255,16 +257,49 @@ class Coordinator:
 
     def verdict(self) -> GroupVerdict:
         """Return the current verdict. Its number rises if it differs from the last one."""
+        current = self._build_verdict()
+        if current != self._last:
+            self._last = replace(current, number=current.number + 1)
+        return self._last
+
+    def _kept_keys(self) -> tuple[tuple[Key, ...], tuple[Key, ...]]:
+        """Return the older keys that must stay in memory, and those whose checkpoints must stay."""
+        in_memory: tuple[Key, ...] = ()
+        in_files: tuple[Key, ...] = ()
+        if self.certifier is not None:
+            if self.certifier.in_files:
+                in_files = self.certifier.replays.kept
+            else:
+                in_memory = self.certifier.replays.kept
+        if self.calm is not None:
+            in_memory = self.calm.kept
+
+        if self.safe is None:
+            return (), in_files
+        for_readers = sorted(self._held_keys.difference(in_memory))
+        return tuple(key for key in (*in_memory, *for_readers) if key <= self.safe), in_files
+
+    def _build_verdict(self) -> GroupVerdict:
+        """Compute the current verdict, with the number of the previous one."""
         safe = self.safe
         certifier = self.certifier
-        replayed = certifier.replays.kept if certifier else ()
-        replayed, kept_files = ((), replayed) if certifier and certifier.in_files else (replayed, ())
-        older = self.calm.kept if self.calm is not None else replayed
-        kept = tuple(key for key in (*older, *sorted(self._held_keys.difference(older))) if safe and key <= safe)
-        verified = certifier.states.verified & {safe, *kept, *kept_files, *self.files.persist} if certifier else ()
+        kept, kept_files = self._kept_keys()
+
+        verified: set[Key] = set()
+        anchor = None
+        replayed_share = 0.0
+        if certifier is not None:
+            verified = certifier.states.verified & {safe, *kept, *kept_files, *self.files.persist}
+            replayed_share = certifier.replays.replayed_share
+            if certifier.replays.anchor in kept + kept_files:
+                anchor = certifier.replays.anchor
+
         # Nothing is deleted until it is known that the program can continue from the restored state.
-        deletable = self.files.deletable() if safe is None or safe != self._restored else ()
-        now = GroupVerdict(
+        deletable: tuple[Key, ...] = ()
+        if safe is None or safe != self._restored:
+            deletable = self.files.deletable()
+
+        return GroupVerdict(
             number=self._last.number,
             safe=self.safe,
             aborted=tuple(sorted(self._aborted)),
@@ -284,15 +319,12 @@ class Coordinator:
             kept=kept,
             calm=self.calm.kept if self.calm is not None else (),
             kept_files=kept_files,
-            anchor=certifier.replays.anchor if certifier and certifier.replays.anchor in kept + kept_files else None,
-            replayed_share=certifier.replays.replayed_share if certifier else 0.0,
+            anchor=anchor,
+            replayed_share=replayed_share,
             verified=tuple(sorted(verified)),
             last_finite=self._last_finite(),
             unlike=self._unlike,
         )
-        if now != self._last:
-            self._last = replace(now, number=now.number + 1)
-        return self._last
 
     def verdict_for(self, node_id: str) -> GroupVerdict:
         """Return the last verdict, with what concerns only this vault."""
@@ -314,22 +346,26 @@ class Coordinator:
             self._accept(report.forced_step)
         if report.extra_step > steps.extra:
             steps.extra = max(report.extra_step, steps.not_before)
+
         settled_step = report.settled_step
         if report.accepted_step < steps.accepted:  # the vault will take that step after all
             settled_step = min(settled_step, steps.accepted - 1)
-        known = set(filter(self._is_undecided, report.complete | report.seen))
-        self._seen |= known
+        undecided = set(filter(self._is_undecided, report.complete | report.seen))
+        self._seen |= undecided
         self._unstored |= report.unstored
-        steps.newest = max([steps.newest, settled_step, *(key.step for key in known)])
+        steps.newest = max([steps.newest, settled_step, *(key.step for key in undecided)])
+
         member = self._heard.setdefault(node_id, _Member())
-        member.complete |= known & report.complete
+        member.complete |= undecided & report.complete
         member.digested = frozenset(filter(self._is_undecided, report.digested | member.digested))
         member.settled_step = max(member.settled_step, settled_step)
         member.interval = report.interval
         member.replay_interval = report.replay_interval
-        member.is_short, member.is_calm = report.is_short, report.is_calm
+        member.is_short = report.is_short
+        member.is_calm = report.is_calm
         if report.not_finite is not None:
             member.not_finite = report.not_finite
+
         self.files.take(node_id, report.durable, report.writing)
         if self.certifier is not None:
             room = report.room and self.calm is None
@@ -356,47 +392,60 @@ class Coordinator:
         self._find_safe(set.intersection(*(member.complete for member in members)))
         self._judge_unstored(members)
         if self.calm is not None and self.safe is not None:
-            is_short = any(each.is_short for each in members)
-            is_calm = all(each.is_calm for each in members)
+            is_short = any(member.is_short for member in members)
+            is_calm = all(member.is_calm for member in members)
             self.calm.advance(self.safe, is_short=is_short, is_calm=is_calm)
+
         files = self.files
         certifier = self.certifier
-        files.judge(self.members, self.safe, self._last_finite(), certifier.replays.kept if certifier else ())
+        replay_keys = certifier.replays.kept if certifier else ()
+        files.judge(self.members, self.safe, self._last_finite(), replay_keys)
         if certifier is not None:
-            certifier.advanced(self.safe, files.staying, files.certified if certifier.in_files else None)
+            certified_checkpoint = files.certified if certifier.in_files else None
+            certifier.advanced(self.safe, files.staying, certified_checkpoint)
             if certifier.in_files and certifier.replays.passed and not (certifier.replays.kept or files.persist):
                 files.is_time = True  # replay has no checkpoint to certify
-        missed = {
-            key for key in self._seen if any(key.step <= m.settled_step and key not in m.complete for m in members)
-        }
+
+        self._abort_missed(members)
+
+    def _abort_missed(self, members: list[_Member]) -> None:
+        """Abort the keys that some vault has moved past without completing them."""
+        missed = set[Key]()
+        for key in self._seen:
+            if any(key.step <= member.settled_step and key not in member.complete for member in members):
+                missed.add(key)
         if missed:
             for key in missed:
                 self._abort(key)
             for member in members:
                 member.complete -= missed
             self._steps.failed(max(missed).step, self._safe_step)
+
         # A key that all members have passed, and that is not safe by now, will never be.
         self._aborted_up_to = max(self._aborted_up_to, min(member.settled_step for member in members))
         self._aborted = {key for key in self._aborted if key.step > self._aborted_up_to}
 
     def _find_safe(self, complete: set[Key]) -> None:
-        good = self.safe
-        every = self.retention.every
+        newest_safe = self.safe
+        keep_every = self.retention.every
         # In order: if the replicas differ at one key, a later key does not make up for it.
         for key in sorted(filter(self._is_undecided, complete)):
-            if self.certifier is not None and not self.certifier.allows(key, good, self.files.persist):
+            if self.certifier is not None and not self.certifier.allows(key, newest_safe, self.files.persist):
                 self._abort(key)
                 continue
-            if is_lasting(key.step, every):
+            if is_lasting(key.step, keep_every):
                 self.files.order(key)
-            if every and good is not None and (passed := (key.step - 1) // every * every) > good.step:
-                self.not_kept.append(passed)
-            good = key
-        if good is not None and good != self.safe:
-            if is_due(good, self.safe, self.durable_interval):
-                self.files.due = good
-            self._make_safe(good)
-            self._steps.succeeded(good.step)
+            if keep_every and newest_safe is not None:
+                previous_multiple = (key.step - 1) // keep_every * keep_every
+                if previous_multiple > newest_safe.step:
+                    self.not_kept.append(previous_multiple)
+            newest_safe = key
+
+        if newest_safe is not None and newest_safe != self.safe:
+            if is_due(newest_safe, self.safe, self.durable_interval):
+                self.files.due = newest_safe
+            self._make_safe(newest_safe)
+            self._steps.succeeded(newest_safe.step)
 
     def _judge_unstored(self, members: list[_Member]) -> None:
         """Compare the keys that cannot become complete, because a rank differs from the one that stores for it."""
@@ -409,15 +458,16 @@ class Coordinator:
 
     def _make_safe(self, key: Key) -> None:
         self.safe = key
-        for known in (self._seen, self._aborted, *(member.complete for member in self._heard.values())):
-            known.difference_update([other for other in known if other <= key])
+        for key_set in (self._seen, self._aborted, *(member.complete for member in self._heard.values())):
+            key_set.difference_update([other for other in key_set if other <= key])
 
     def _abort(self, key: Key) -> None:
         self._seen.discard(key)
         self._aborted.add(key)
 
     def _last_finite(self) -> Key | None:
-        if self.safe is None or (self.durable_interval is None and not self.has_files) or not self.has_heard_all:
+        writes_checkpoints = self.durable_interval is not None or self.has_files
+        if self.safe is None or not writes_checkpoints or not self.has_heard_all:
             return None
         if all(self._heard[node_id].not_finite > self.safe.step for node_id in self.members):
             return self.safe

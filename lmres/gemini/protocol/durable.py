@@ -26,7 +26,10 @@ _MAX_ABANDONED = 4
 
 def is_due(key: Key, before: Key | None, interval: int | None) -> bool:
     """Return whether this key is to be written if it is the next safe one after ``before``."""
-    return interval is not None and key.step // interval > (0 if before is None else before.step) // interval
+    if interval is None:
+        return False
+    previous_step = 0 if before is None else before.step
+    return key.step // interval > previous_step // interval
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -90,14 +93,21 @@ class FileOrders:
     def take(self, node_id: str, durable: frozenset[Key], writing: Writing | None) -> None:
         # What is older than the kept files is forgotten once the vault has deleted it. Else it would pile up.
         oldest = min(self._kept, default=Key(-1, -1))
-        known = self._durable.get(node_id, ())
-        self._durable[node_id] = durable | {key for key in known if key >= oldest and key not in self._abandoned}
+        previous_keys = self._durable.get(node_id, ())
+        still_stored = {key for key in previous_keys if key >= oldest and key not in self._abandoned}
+        self._durable[node_id] = durable | still_stored
         if writing is None:
             return
+
         if node_id not in self._writers:
             self._writers.add(node_id)
-            self.is_failing = self.is_failing or writing.is_announced
-        (self._busy.add if writing.is_busy else self._busy.discard)(node_id)
+            if writing.is_announced:
+                self.is_failing = True
+        if writing.is_busy:
+            self._busy.add(node_id)
+        else:
+            self._busy.discard(node_id)
+
         self.certified = max(filter(None, (self.certified, writing.certified)), default=None)
         for key, digests in writing.shared.items():
             self._shared.setdefault(key, {})[node_id] = digests
@@ -106,14 +116,15 @@ class FileOrders:
 
     def judge(self, members: Collection[str], safe: Key | None, last_finite: Key | None, kept: Collection[Key]) -> None:
         """Decide, after all members have reported. ``last_finite`` is ordered at once. ``kept``: old keys that stay."""
-        everywhere = frozenset.intersection(*(self._durable.get(member, frozenset()) for member in members))
-        newest = self.retention.recent(everywhere)
-        self.staying = everywhere & {*newest, *kept}
+        complete_keys = frozenset.intersection(*(self._durable.get(member, frozenset()) for member in members))
+        newest = self.retention.recent(complete_keys)
+        self.staying = complete_keys & {*newest, *kept}
         self._kept = newest if len(newest) == self.retention.newest else []
         self.in_files = newest[0] if newest and self._writers else None
-        self._announce(everywhere)
+        self._announce(complete_keys)
         if safe is None:
             return
+
         if self._busy.isdisjoint(members):
             for key in sorted(key for key in self._failed if key < safe):
                 del self._failed[key]
@@ -130,11 +141,12 @@ class FileOrders:
 
     def deletable(self) -> tuple[Key, ...]:
         """Return the keys older than the kept ones that are still in files somewhere, and those that have failed."""
+        keys = set(self._abandoned) - set(self._kept)
         if self._kept:
-            anywhere = frozenset().union(*self._durable.values())
-        else:
-            anywhere = frozenset()
-        return tuple(sorted({key for key in anywhere if key < self._kept[-1]} | {*self._abandoned} - {*self._kept}))
+            oldest_kept = self._kept[-1]
+            stored_keys = frozenset().union(*self._durable.values())
+            keys |= {key for key in stored_keys if key < oldest_kept}
+        return tuple(sorted(keys))
 
     def order(self, key: Key) -> None:
         """Have this key written, also if vaults are busy."""
@@ -142,8 +154,10 @@ class FileOrders:
             return
         self.persist = (*self.persist[-1:], key)
         self.is_time = False
+
         by_node = self._shared.get(key, {})
-        sharing = sharing_ranks({rank: digest for digests in by_node.values() for rank, digest in digests.items()})
+        digest_by_rank = {rank: digest for digests in by_node.values() for rank, digest in digests.items()}
+        sharing = sharing_ranks(digest_by_rank)
         self._sharing = {other: ranks for other, ranks in self._sharing.items() if other in self.persist}
         self._sharing[key] = {
             node_id: tuple((rank, sharing[rank]) for rank in sorted(ranks) if rank in sharing)
@@ -151,13 +165,13 @@ class FileOrders:
         }
 
     def _announce(self, everywhere: frozenset[Key]) -> None:
-        written = max(everywhere.intersection(self.persist), default=None)
-        self._failed = {key: why for key, why in self._failed.items() if key not in everywhere}
-        failed = max((key for key in self._failed if written is None or key > written), default=None)
-        if failed is not None and not self.is_failing:
-            node_id, problem = self._failed[failed]
+        last_written = max(everywhere.intersection(self.persist), default=None)
+        self._failed = {key: failure for key, failure in self._failed.items() if key not in everywhere}
+        last_failed = max((key for key in self._failed if last_written is None or key > last_written), default=None)
+        if last_failed is not None and not self.is_failing:
+            node_id, problem = self._failed[last_failed]
             self.is_failing = True
             self.news.append(FilesNews(in_files=self.in_files, node_id=node_id, problem=problem))
-        elif failed is None and self.is_failing and written is not None and written > self._settled:
+        elif last_failed is None and self.is_failing and last_written is not None and last_written > self._settled:
             self.is_failing = False
-            self.news.append(FilesNews(in_files=written))
+            self.news.append(FilesNews(in_files=last_written))

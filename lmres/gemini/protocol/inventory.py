@@ -67,7 +67,8 @@ class Doubt:
     until: int
 
     def covers(self, key: tuple[int, int]) -> bool:
-        return key > (self.step, self.origin) and key[1] <= self.until
+        _, origin = key
+        return key > (self.step, self.origin) and origin <= self.until
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -119,7 +120,7 @@ class Copy:
             raise ValueError(f"copy: rank, step and origin must not be negative, found {numbers}")
         unknown = sorted(set(self.has) - set(PART_NAMES))
         if unknown or len(set(self.has)) != len(self.has):
-            raise ValueError(f"copy: has must name parts of {PART_NAMES}, each once, found {self.has!r:.200}")
+            raise ValueError(f"copy: 'has' must list distinct parts out of {PART_NAMES}, found {self.has!r:.200}")
 
     @property
     def key(self) -> Key:
@@ -172,6 +173,8 @@ class Holdings:
     updates are left out, as the directory says.
     """
 
+    TAG = "Holdings"
+
     node_id: str
     incarnation: str
     generation: int
@@ -188,15 +191,17 @@ class Holdings:
 
     def __post_init__(self) -> None:
         if not self.node_id or not self.incarnation:
-            raise ValueError("holdings: node_id and incarnation must not be empty")
+            raise ValueError("snapshot inventory: node_id and incarnation must not be empty")
         if self.generation < 0:
-            raise ValueError(f"holdings: generation must not be negative, found {self.generation}")
+            raise ValueError(f"snapshot inventory: generation must not be negative, found {self.generation}")
         if not 0 <= self.port <= 65535:
-            raise ValueError(f"holdings: port must be 0 to 65535, found {self.port}")
+            raise ValueError(f"snapshot inventory: port must be 0 to 65535, found {self.port}")
         if len(self.copies) > MAX_COPIES:
-            raise ValueError(f"holdings: at most {MAX_COPIES} copies can be reported, found {len(self.copies)}")
+            raise ValueError(
+                f"snapshot inventory: at most {MAX_COPIES} copies can be reported, found {len(self.copies)}"
+            )
         if self.copies and not (self.address and self.port):
-            raise ValueError("holdings: copies need an address and a port to fetch them from")
+            raise ValueError("snapshot inventory: copies need an address and a port to fetch them from")
 
 
 def topology_text(*, nodes: int, local_world_size: int) -> str:
@@ -221,10 +226,10 @@ class GroupShape(NamedTuple):
 
 def group_shape(topology: str) -> GroupShape | None:
     """Return the numbers of a ``topology_text``, None for any other text."""
-    found = _TOPOLOGY.fullmatch(topology)
-    if found is None:
+    match = _TOPOLOGY.fullmatch(topology)
+    if match is None:
         return None
-    return GroupShape(int(found[1]), int(found[2]))
+    return GroupShape(nodes=int(match[1]), local_world_size=int(match[2]))
 
 
 def donor_of(rank: int, old_world_size: int) -> int:
@@ -238,8 +243,8 @@ def sharing_ranks(shared: Mapping[int, Hashable]) -> dict[int, int]:
     The lowest of all replicas writes it, whichever of them are given. So writers that know different ranks, or write
     at different times, complete each other. A step whose ranks all have files has all parts.
     """
-    lowest = {shared[rank]: rank for rank in sorted(shared, reverse=True)}
-    return {rank: lowest[part] for rank, part in sorted(shared.items()) if lowest[part] != rank}
+    writer_by_part = {shared[rank]: rank for rank in sorted(shared, reverse=True)}
+    return {rank: writer_by_part[part] for rank, part in sorted(shared.items()) if writer_by_part[part] != rank}
 
 
 def named_writers(sharing: Mapping[int, int]) -> tuple[int, ...]:
@@ -260,16 +265,17 @@ def newest_first(copies: Iterable[Copy]) -> list[Key]:
     An earlier history may have higher steps, but a run has gone on without them. Keys that are banned in files come
     after all others.
     """
-    histories: dict[Key, int] = {}
+    lineages: dict[Key, int] = {}
     banned: set[Key] = set()
     for copy in copies:
         if copy.is_banned:
             banned.add(copy.key)
-        histories[copy.key] = max(histories.get(copy.key, 0), copy.history)
-    continued: dict[int, int] = {}
-    for key, history in histories.items():
-        continued[history] = max(continued.get(history, 0), key.origin)
-    return sorted(histories, key=lambda key: (key not in banned, continued[histories[key]], key), reverse=True)
+        lineages[copy.key] = max(lineages.get(copy.key, 0), copy.history)
+
+    latest_origins: dict[int, int] = {}
+    for key, lineage in lineages.items():
+        latest_origins[lineage] = max(latest_origins.get(lineage, 0), key.origin)
+    return sorted(lineages, key=lambda key: (key not in banned, latest_origins[lineages[key]], key), reverse=True)
 
 
 def complete_in_files(files: Collection[Copy]) -> dict[Key, Copy]:
@@ -277,12 +283,14 @@ def complete_in_files(files: Collection[Copy]) -> dict[Key, Copy]:
     by_key: dict[Key, list[Copy]] = {key: [] for key in newest_first(files)}
     for copy in files:
         by_key[copy.key].append(copy)
+
     complete = {}
     for key, copies in by_key.items():
-        count = copies[0].world_size
-        held = {part for copy in copies for part in copy.held()}
-        has_all_ranks = count > 0 and sum(copy.rank < count for copy in copies) == count
-        if has_all_ranks and all(copy.shared in held for copy in copies):
+        world_size = copies[0].world_size
+        stored_parts = {part for copy in copies for part in copy.held()}
+        ranks_present = sum(1 for copy in copies if copy.rank < world_size)
+        has_all_ranks = world_size > 0 and ranks_present == world_size
+        if has_all_ranks and all(copy.shared in stored_parts for copy in copies):
             trust: Trust = "verified" if all(copy.trust == "verified" for copy in copies) else "unverified"
             complete[key] = replace(copies[0], for_all=True, finite=all(copy.finite for copy in copies), trust=trust)
     return complete
@@ -298,8 +306,14 @@ def to_report(memory: Collection[Copy], files: Collection[Copy], *, is_partial: 
     if is_partial:
         newest = newest_first(files)[:_MAX_OWN]
         files = [copy for copy in files if copy.key in newest]
+
     complete = complete_in_files(files)
-    places = {key: place for place, key in enumerate(newest_first(files))}
-    partial = sorted((copy for copy in files if copy.key not in complete), key=lambda copy: places[copy.key])
-    last = [complete.get(copy.key, copy) for copy in sorted(files, key=lambda copy: copy.origin)[-1:]]
-    return tuple(dict.fromkeys([*memory, *list(complete.values())[:_MAX_COMPLETE], *last, *partial]))[:MAX_COPIES]
+    newest_complete = list(complete.values())[:_MAX_COMPLETE]
+    key_order = {key: index for index, key in enumerate(newest_first(files))}
+    incomplete = [copy for copy in files if copy.key not in complete]
+    incomplete.sort(key=lambda copy: key_order[copy.key])
+    by_origin = sorted(files, key=lambda copy: copy.origin)
+    highest_origin = [complete.get(copy.key, copy) for copy in by_origin[-1:]]
+
+    unique_copies = dict.fromkeys([*memory, *newest_complete, *highest_origin, *incomplete])
+    return tuple(unique_copies)[:MAX_COPIES]

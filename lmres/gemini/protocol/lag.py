@@ -46,26 +46,33 @@ class LagMeter:
         began_s = self._open.get(step)
         if began_s is None:
             return
-        self._open = {later: at_s for later, at_s in self._open.items() if later > step}
-        before, before_s = self._safe or (step, began_s)
+        self._open = {pending_step: at_s for pending_step, at_s in self._open.items() if pending_step > step}
+        previous_step, previous_s = self._safe or (step, began_s)
         self._safe = (step, began_s)
         self.safe_after_s = now_s - began_s
+
         # The vault sees only captured steps. Those made since the capture follow from the speed between two captures.
-        if began_s > before_s:
-            steps = int((step - before) * (now_s - before_s) / (began_s - before_s))
+        lag_s = now_s - previous_s
+        if began_s > previous_s:
+            lag_steps = int((step - previous_step) * lag_s / (began_s - previous_s))
         else:
-            steps = 0
-        self._rounds.append((now_s, MeasuredLag(safe_after_s=now_s - began_s, lag_s=now_s - before_s, lag_steps=steps)))
-        while now_s - self._rounds[0][0] > WINDOW_S:
+            lag_steps = 0
+        self._rounds.append((now_s, MeasuredLag(safe_after_s=now_s - began_s, lag_s=lag_s, lag_steps=lag_steps)))
+
+        while self._rounds:
+            oldest_s, _ = self._rounds[0]
+            if now_s - oldest_s <= WINDOW_S:
+                break
             self._rounds.popleft()
 
     def worst(self, now_s: float) -> MeasuredLag | None:
         """Return the figures, None before a captured step is safe. While no newer one becomes safe, the lag grows."""
         if self._safe is None:
             return None
-        rounds = [found for _, found in self._rounds]
+        _, captured_s = self._safe
+        samples = [sample for _, sample in self._rounds]
         return MeasuredLag(
-            safe_after_s=round(max(found.safe_after_s for found in rounds), 3),
-            lag_s=round(max(now_s - self._safe[1], *(found.lag_s for found in rounds)), 3),
-            lag_steps=max(found.lag_steps for found in rounds),
+            safe_after_s=round(max(sample.safe_after_s for sample in samples), 3),
+            lag_s=round(max(now_s - captured_s, *(sample.lag_s for sample in samples)), 3),
+            lag_steps=max(sample.lag_steps for sample in samples),
         )

@@ -27,7 +27,11 @@ def round_limit_s(size: int, measured_s: float | None = None) -> float:
 
     Each wait that depends on this adds it to a fixed time for everything else. ``measured_s``: how long it took lately.
     """
-    return min(size / _SLOW_BYTES_PER_S if measured_s is None else _ROUND_MARGIN * measured_s, MAX_ROUND_S)
+    if measured_s is None:
+        timeout_s = size / _SLOW_BYTES_PER_S
+    else:
+        timeout_s = _ROUND_MARGIN * measured_s
+    return min(timeout_s, MAX_ROUND_S)
 
 
 def write_limit_s(size: int) -> float:
@@ -70,23 +74,26 @@ class MemoryRoom:
     def refusal(self, more: int, what: str) -> str:
         """Return the error message: why ``more`` bytes do not fit, in numbers, and what to do."""
         advice = self.advice(self.held + more, "free memory")
-        return f"{what} needs {size_text(more)} of host memory beside the {size_text(self.held)} in use, but {advice}"
+        return (
+            f"{what} needs {size_text(more)} of host memory on top of the {size_text(self.held)} in use, but {advice}"
+        )
 
     def advice(self, needed: int, instead: str) -> str:
         """Return what the limit is and how it reaches ``needed`` bytes. ``instead``: another thing that would help."""
-        free = self.available + self.held
-        percent = -(-100 * needed // max(free, 1))
+        usable_bytes = self.available + self.held
+        percent = -(-100 * needed // max(usable_bytes, 1))  # rounded up
         if percent < 100:
             remedy = f"raise the fraction to at least {percent / 100:g}"
         else:
             remedy = "give the job more memory"
+
         if self.for_peaks:
-            peaks = f" beside the workers' peak, which takes {size_text(self.for_peaks)} more"
+            peak_note = f" after reserving {size_text(self.for_peaks)} for the workers' peak usage"
         else:
-            peaks = ""
+            peak_note = ""
         return (
-            f"the vault may hold {size_text(self.limit)} (checkpoint.memory_limit_fraction {self.fraction:g} of the "
-            f"{size_text(free)} available to it{peaks}): {remedy}, or {instead}"
+            f"snapshot memory is limited to {size_text(self.limit)} (checkpoint.memory_limit_fraction "
+            f"{self.fraction:g} of the {size_text(usable_bytes)} available{peak_note}): {remedy}, or {instead}"
         )
 
 

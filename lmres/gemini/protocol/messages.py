@@ -142,7 +142,7 @@ class Prepare:
 
 
 class VaultMessage(msgspec.Struct, tag=True):
-    """Each direct subclass in this module is a message. The name of the class is sent with the fields."""
+    """Each direct subclass in this module is a message. Its tag, by default its name, is sent with the fields."""
 
 
 class ClientRefused(VaultMessage):
@@ -218,14 +218,14 @@ class ReplayReport(VaultMessage):
     result: Replayed
 
 
-class Pace(VaultMessage):
+class Pace(VaultMessage, tag="Pace"):
     """The intervals that the worker asks for, and the cost of protection."""
 
     choice: IntervalChoice = IntervalChoice()
     overhead: dict[str, float] = {}
 
 
-class Await(VaultMessage):
+class Await(VaultMessage, tag="Await"):
     """The worker waits for the snapshot to continue from. ``own_first``: it has a use for ``OwnPartFound``."""
 
     own_first: bool = False
@@ -237,13 +237,13 @@ class Flush(VaultMessage):
     step: Count
 
 
-class Force(VaultMessage):
+class Force(VaultMessage, tag="Force"):
     """Every worker waits at this step until it is captured, whatever was agreed. The answer is ``ForceAccepted``."""
 
     step: Count
 
 
-class Missed(VaultMessage):
+class Missed(VaultMessage, tag="Missed"):
     """The worker has missed a capture, and will seal no step before ``step``.
 
     ``extra_step``: it has memory again, and asks that all ranks capture this step instead; 0 if it has none yet.
@@ -253,7 +253,7 @@ class Missed(VaultMessage):
     extra_step: Count = 0
 
 
-class Overdue(VaultMessage):
+class Overdue(VaultMessage, tag="Overdue"):
     """The worker has made far more work since its last capture than the interval."""
 
     steps: Count
@@ -290,7 +290,7 @@ class GrantBuffer(VaultMessage):
     safe_after_s: Number = 0.0
 
 
-class RoundLimit(VaultMessage):
+class RoundLimit(VaultMessage, tag="RoundLimit"):
     """See ``limits.round_limit_s``. It does not come with a grant, since a worker needs it while it waits for one."""
 
     round_s: Number
@@ -408,7 +408,7 @@ class Rescue(VaultMessage):
     doubts: tuple[Doubt, ...] = ()
 
 
-class Limit(VaultMessage):
+class Limit(VaultMessage, tag="Limit"):
     fraction: Number
 
 
@@ -439,7 +439,7 @@ class AgentWelcome(VaultMessage):
     port: Count
 
 
-class Frozen(VaultMessage):
+class Frozen(VaultMessage, tag="Frozen"):
     """All snapshots that the vault can give. The other fields: see ``inventory.Holdings``."""
 
     copies: tuple[Copy, ...]
@@ -457,7 +457,7 @@ class Status(VaultMessage):
 Result: TypeAlias = Frozen | Status | ClientRefused | None
 
 
-class Answer(VaultMessage):
+class Answer(VaultMessage, tag="Answer"):
     id: Count
     result: Result = None
 
@@ -503,7 +503,7 @@ class Report(VaultMessage):
     report: VaultReport
 
 
-class WhoHas(VaultMessage):
+class WhoHas(VaultMessage, tag="WhoHas"):
     digests: list[str]
 
 
@@ -538,7 +538,7 @@ class Verdict(VaultMessage):
     verdict: GroupVerdict
 
 
-class Holders(VaultMessage):
+class Holders(VaultMessage, tag="Holders"):
     """For each digest that is known here: the ranks whose snapshots contain the part."""
 
     ranks: dict[str, tuple[int, ...]]
@@ -547,7 +547,7 @@ class Holders(VaultMessage):
 # -- between a reader (``client.source``) and a vault
 
 
-class WhichSnapshots(VaultMessage):
+class WhichSnapshots(VaultMessage, tag="WhichSnapshots"):
     """Asks for the snapshots in memory: those of one key, or all."""
 
     key: Key | None = None

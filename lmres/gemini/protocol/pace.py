@@ -83,12 +83,17 @@ class PaceRules:
     @property
     def first_interval(self) -> int:
         """The interval until the ranks have asked for one."""
-        return self.interval_steps or (64 if self.is_of_replica else 1)
+        if self.interval_steps:
+            return self.interval_steps
+        return 64 if self.is_of_replica else 1
 
     def between_failures_s(self, quiet_s: float) -> float:
         """Return the expected time between two failures, after this worker has trained for so long."""
         mean_s = (YOUNG_RUN_S + self.run_s + quiet_s) / (1 + self.failures)
-        return min(mean_s, YOUNG_RUN_S + QUIET_FACTOR * quiet_s) * (10 if self.is_of_replica else 1)
+        expected_s = min(mean_s, YOUNG_RUN_S + QUIET_FACTOR * quiet_s)
+        if self.is_of_replica:
+            return expected_s * 10
+        return expected_s
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -176,7 +181,9 @@ class CapturePace:
         self._quiet_s = 0.0
         self._wall_s = 0.0
         self._spent_s: dict[str, float] = {}
-        self._late_s = min(UNMEASURED_S if self.is_measured else math.inf, rules.max_interval_s or math.inf)
+        self._late_s = rules.max_interval_s or math.inf
+        if self.is_measured:
+            self._late_s = min(UNMEASURED_S, self._late_s)
 
     def follow(self, agreed: int) -> None:
         """Use the interval that the group has agreed on; 0 if no rank has asked for one."""
@@ -197,82 +204,99 @@ class CapturePace:
 
     def extra_step(self, step: int, step_s: float) -> int | None:
         """Return the step to ask for in place of a missed capture; None if the next regular one is too near."""
-        lead = 1 + math.ceil(LEAD_S / max(step_s, 1e-6))
-        if step + 2 * lead <= self.due_before(step) + self.interval:
-            return step + lead
+        lead_steps = 1 + math.ceil(LEAD_S / max(step_s, 1e-6))
+        if step + 2 * lead_steps <= self.due_before(step) + self.interval:
+            return step + lead_steps
         return None
 
     def passed(self, span: CostSpan) -> None:
         """Add a finished span, and choose anew."""
         rules = self.rules
         spans = self._spans
-        before = self.choice
         self._count(span)
-        step_s = statistics.median(max(1e-6, (s.wall_s - s.capture_s - s.replay_s) / s.steps) for s in spans)
-        cost_s = sorted(s.cost_s for s in spans)[len(spans) // RECENT]  # other load only adds to a measurement
+        step_times_s = ((recent.wall_s - recent.capture_s - recent.replay_s) / recent.steps for recent in spans)
+        step_s = statistics.median(max(1e-6, time_s) for time_s in step_times_s)
+        costs_s = sorted(recent.cost_s for recent in spans)
+        cost_s = costs_s[len(spans) // RECENT]  # other load only adds to a measurement
+
         steps = rules.interval_steps
         replay_steps = 0
         reason: Reason = "fixed"
         if self.is_measured:
-            anyway = min((s.agent_s + s.steps_s) / s.wall_s for s in spans)
-            left = max(rules.overhead_budget - anyway, LEAST_SHARE * rules.overhead_budget)
-            steps, reason = self._choose(cost_s, (1 - REPLAY_SHARE) * left, step_s)
-            if steps < before.steps <= self._choose(cost_s, (1 - REPLAY_SHARE) * left, step_s / STAYS_WITHIN)[0]:
-                steps = before.steps
-            if steps < (copy_steps := statistics.median(s.copy_steps for s in spans)):
-                steps = _at_least(copy_steps)
-                reason = "device"
-            if len(spans) < RECENT and steps > (most := GROWTH * (before.steps or rules.first_interval)):
-                steps = most
-                reason = "unmeasured"
-            replay_steps = self._choose(self._replay_s, REPLAY_SHARE * left, step_s)[0]
-            self._late_s = min(max(2 * steps * step_s, UNMEASURED_S), rules.max_interval_s or math.inf)
+            fixed_overhead = min((recent.agent_s + recent.steps_s) / recent.wall_s for recent in spans)
+            remaining_budget = max(rules.overhead_budget - fixed_overhead, LEAST_SHARE * rules.overhead_budget)
+            steps, reason = self._snapshot_interval(cost_s, (1 - REPLAY_SHARE) * remaining_budget, step_s)
+            replay_steps, _ = self._choose(self._replay_s, REPLAY_SHARE * remaining_budget, step_s)
+            late_s = max(2 * steps * step_s, UNMEASURED_S)
+            self._late_s = min(late_s, rules.max_interval_s or math.inf)
         if rules.max_interval_s is not None and steps * step_s > rules.max_interval_s:
             steps = _at_most(rules.max_interval_s / step_s)
             reason = "bound"
+
         self.choice = IntervalChoice(
             steps=steps,
-            replay_steps=rules.replay_steps and max(rules.replay_steps, replay_steps),
+            replay_steps=max(rules.replay_steps, replay_steps) if rules.replay_steps else 0,
             reason=reason,
             step_s=round(step_s, 6),
             cost_s=round(cost_s, 6),
             between_failures_s=round(rules.between_failures_s(self._quiet_s)),
         )
 
+    def _snapshot_interval(self, cost_s: float, share: float, step_s: float) -> tuple[int, Reason]:
+        """Return the optimal interval, adjusted for hysteresis, the device's copy time and the initial growth limit."""
+        previous_steps = self.choice.steps
+        steps, reason = self._choose(cost_s, share, step_s)
+        if steps < previous_steps:
+            tolerated_steps, _ = self._choose(cost_s, share, step_s / STAYS_WITHIN)
+            if previous_steps <= tolerated_steps:
+                steps = previous_steps
+
+        copy_steps = statistics.median(span.copy_steps for span in self._spans)
+        if steps < copy_steps:
+            steps = _at_least(copy_steps)
+            reason = "device"
+
+        if len(self._spans) < RECENT:
+            max_steps = GROWTH * (previous_steps or self.rules.first_interval)
+            if steps > max_steps:
+                return max_steps, "unmeasured"
+        return steps, reason
+
     def _count(self, span: CostSpan) -> None:
         self._spans.append(span)
         self._quiet_s += span.wall_s
         self._replay_s = max(span.replay_s, FADES * self._replay_s)  # most spans have none
-        beside_s = span.beside_s + span.agent_s
+
+        background_s = span.beside_s + span.agent_s
         weight = math.exp(-span.wall_s / MEMORY_S)
-        spent = {"steps": span.steps_s, "captures": span.capture_s, "replays": span.replay_s, "beside": beside_s}
+        spent = {"steps": span.steps_s, "captures": span.capture_s, "replays": span.replay_s, "beside": background_s}
         self._spent_s = {source: weight * self._spent_s.get(source, 0.0) + took_s for source, took_s in spent.items()}
         self._wall_s = weight * self._wall_s + span.wall_s
 
     def _choose(self, cost_s: float, share: float, step_s: float) -> tuple[int, Reason]:
         """Return the interval for something that costs ``cost_s`` each time, and may take this share of the time."""
         rules = self.rules
-        most: dict[Reason, float] = {
+        upper_bounds: dict[Reason, float] = {
             "failures": young_s(cost_s, rules.between_failures_s(self._quiet_s)) / step_s,
             "corruption": LONGEST_S / step_s,
             "files": min((rules.files_s or math.inf) / step_s, rules.files_steps or math.inf),
         }
-        reason = min(most, key=most.__getitem__)
-        steps = _at_most(most[reason])
-        affordable = _at_least(cost_s / (share * step_s))
-        if affordable > steps:
-            return (affordable, "budget")
-        return (steps, reason)
+        reason = min(upper_bounds, key=upper_bounds.__getitem__)
+        steps = _at_most(upper_bounds[reason])
+        min_affordable_steps = _at_least(cost_s / (share * step_s))
+        if min_affordable_steps > steps:
+            return min_affordable_steps, "budget"
+        return steps, reason
 
     def is_late(self, *, steps: int, since_s: float) -> bool:
         """Return whether steps have become so slow that the next capture must come sooner, and request that."""
         if since_s < self._late_s or steps < 1:
             return False
-        longest = _at_most(self._late_s * steps / since_s)
-        if longest >= (self.choice.steps or self.interval):
+        max_steps = _at_most(self._late_s * steps / since_s)
+        if max_steps >= (self.choice.steps or self.interval):
             return False
         reason: Reason = "bound" if self._late_s == self.rules.max_interval_s else self.choice.reason
-        self.choice = replace(self.choice, steps=longest, reason=reason, step_s=round(since_s / steps, 6))
+        self.choice = replace(self.choice, steps=max_steps, reason=reason, step_s=round(since_s / steps, 6))
         return True
 
     def is_overdue(self, *, steps: int, work_s: float) -> bool:

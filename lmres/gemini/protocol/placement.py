@@ -33,47 +33,58 @@ def placement(
     hold copies if there are too few active nodes, or if all of them are in one domain. To separate domains, no node
     gets more than 2 * (``copies`` - 1) copies.
     """
-    order = sorted(active, key=lambda h: (h.domain, h.node_id))
-    spare = sorted(standbys, key=lambda h: (h.domain, h.node_id))
-    domain = {h.node_id: h.domain for h in (*order, *spare)}
-    partners: dict[str, list[str]] = {h.node_id: [] for h in order}
-    for members in groups([h.node_id for h in order], copies):
-        ring = _apart(members, domain, copies)
-        for i, node_id in enumerate(ring):  # in a group of ``copies`` nodes, the next ones are all others
-            partners[node_id] = [ring[(i + k) % len(ring)] for k in range(1, min(copies, len(ring)))]
-    _fill_up(partners, [h.node_id for h in spare], domain, copies)
-    while _move_apart(partners, domain, copies):  # it ends, since each move leaves one copy less in its own domain
+    sorted_active = sorted(active, key=lambda host: (host.domain, host.node_id))
+    sorted_standbys = sorted(standbys, key=lambda host: (host.domain, host.node_id))
+    domains = {host.node_id: host.domain for host in (*sorted_active, *sorted_standbys)}
+
+    peers: dict[str, list[str]] = {host.node_id: [] for host in sorted_active}
+    for members in groups([host.node_id for host in sorted_active], copies):
+        ring = _apart(members, domains, copies)
+        offsets = range(1, min(copies, len(ring)))
+        for index, node_id in enumerate(ring):  # in a group of ``copies`` nodes, the next ones are all others
+            peers[node_id] = [ring[(index + offset) % len(ring)] for offset in offsets]
+
+    _fill_up(peers, [host.node_id for host in sorted_standbys], domains, copies)
+    while _move_apart(peers, domains, copies):  # it ends, since each move leaves one copy less in its own domain
         pass
-    return {h.node_id: tuple(sorted(partners[h.node_id])) for h in order}
+    return {host.node_id: tuple(sorted(peers[host.node_id])) for host in sorted_active}
 
 
 def groups(node_ids: Sequence[str], copies: int) -> list[list[str]]:
     """Deal the nodes to groups of ``copies`` in turn. The last group takes the rest, so it may be larger."""
-    count = max(1, len(node_ids) // copies)
-    dealt = [[node_ids[i] for i in range(g, count * copies, count) if i < len(node_ids)] for g in range(count)]
-    dealt[-1] += node_ids[count * copies :]
-    return [g for g in dealt if g]
+    num_groups = max(1, len(node_ids) // copies)
+    num_assigned = num_groups * copies
+    node_groups = [list(node_ids[first:num_assigned:num_groups]) for first in range(num_groups)]
+    node_groups[-1] += node_ids[num_assigned:]
+    return [group for group in node_groups if group]
 
 
 def _apart(members: Sequence[str], domain: Mapping[str, str], copies: int) -> list[str]:
     """Order a group so that close neighbours are in different domains, as far as a greedy choice finds it."""
-    left = list(members[1:])
+    remaining = list(members[1:])
     ring = [members[0]]
-    while left:
-        near = [domain[n] for n in ring[-(copies - 1) :]] if copies > 1 else []
-        sizes = Counter(domain[n] for n in left)
-        ring.append(min(left, key=lambda n: (near.count(domain[n]), -sizes[domain[n]], n)))
-        left.remove(ring[-1])
+    while remaining:
+        neighbors = ring[-(copies - 1) :] if copies > 1 else []
+        nearby_domains = [domain[node] for node in neighbors]
+        domain_sizes = Counter(domain[node] for node in remaining)
+        next_node = min(
+            remaining, key=lambda node: (nearby_domains.count(domain[node]), -domain_sizes[domain[node]], node)
+        )
+        ring.append(next_node)
+        remaining.remove(next_node)
     return ring
 
 
 def _fill_up(partners: dict[str, list[str]], spare: Sequence[str], domain: Mapping[str, str], copies: int) -> None:
     loads = Counter[str]()
     for node_id, holders in partners.items():
-        for _ in range(min(copies - 1 - len(holders), len(spare))):
-            near = [domain[n] for n in (node_id, *holders)]
-            holders.append(min(set(spare) - set(holders), key=lambda s: (domain[s] in near, loads[s], s)))
-            loads[holders[-1]] += 1
+        missing_copies = copies - 1 - len(holders)
+        for _ in range(min(missing_copies, len(spare))):
+            used_domains = [domain[node] for node in (node_id, *holders)]
+            candidates = set(spare) - set(holders)
+            standby = min(candidates, key=lambda node: (domain[node] in used_domains, loads[node], node))
+            holders.append(standby)
+            loads[standby] += 1
 
 
 def _move_apart(partners: dict[str, list[str]], domain: Mapping[str, str], copies: int) -> bool:
@@ -82,23 +93,25 @@ def _move_apart(partners: dict[str, list[str]], domain: Mapping[str, str], copie
     ``domain``: has the active nodes first.
     """
     loads = Counter(holder for holders in partners.values() for holder in holders)
+    max_load = 2 * (copies - 1)
     moved = False
-    hopeless: set[frozenset[str]] = set()  # outside these domains no node has room, until the next move
+    exhausted: set[frozenset[str]] = set()  # outside these domains no node has room, until the next move
     for node_id, holders in partners.items():
-        for i, holder in enumerate(holders):
-            near = [domain[n] for n in (node_id, *holders[:i])]
-            if domain[holder] not in near:
+        for index, holder in enumerate(holders):
+            used_domains = [domain[node] for node in (node_id, *holders[:index])]
+            if domain[holder] not in used_domains:
                 continue
-            near += [domain[n] for n in holders[i + 1 :]]
-            if frozenset(near) in hopeless:
+            used_domains += [domain[node] for node in holders[index + 1 :]]
+            if frozenset(used_domains) in exhausted:
                 continue
-            free = [n for n in domain if domain[n] not in near and loads[n] < 2 * (copies - 1)]
-            if free:
-                holders[i] = min(free, key=loads.__getitem__)
+
+            candidates = [node for node in domain if domain[node] not in used_domains and loads[node] < max_load]
+            if candidates:
+                holders[index] = min(candidates, key=loads.__getitem__)
                 moved = True
                 loads[holder] -= 1
-                loads[holders[i]] += 1
-                hopeless.clear()
+                loads[holders[index]] += 1
+                exhausted.clear()
             else:
-                hopeless.add(frozenset(near))
+                exhausted.add(frozenset(used_domains))
     return moved

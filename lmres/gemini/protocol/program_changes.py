@@ -48,12 +48,13 @@ class ProgramChanges:
 
 def explain_difference(changes: Collection[ProgramChanges]) -> str:
     """Return why replicas may differ, or an empty string. ``changes``: of each, since they were last equal."""
-    if any(each.large_writes > 0 for each in changes) or all(each.writes > 0 for each in changes):
-        return "the program has changed parameters outside of its optimizer, or has not averaged their gradients"
+    if any(change.large_writes > 0 for change in changes) or all(change.writes > 0 for change in changes):
+        return "the program changed parameters outside of its optimizer, or did not average their gradients"
+
     # A replica that has missed a comparison counts from another step, so its sums cannot be compared.
-    spans = len({each.updates for each in changes})
-    if len({(each.updates, each.rates) for each in changes}) > spans:
-        return "the replicas have had different learning rates"
-    if len({(each.updates, each.rewrites) for each in changes}) > spans:
-        return "the program has rewritten several parameters on only some replicas"
+    num_spans = len({change.updates for change in changes})
+    if len({(change.updates, change.rates) for change in changes}) > num_spans:
+        return "the replicas used different learning rates"
+    if len({(change.updates, change.rewrites) for change in changes}) > num_spans:
+        return "the program overwrote several parameters on only some replicas"
     return ""

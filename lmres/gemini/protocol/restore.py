@@ -19,7 +19,7 @@ import sys
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
-from itertools import groupby, islice
+from itertools import chain, islice
 from typing import Literal, TypeAlias
 
 from lmres.gemini.protocol.inventory import (
@@ -103,49 +103,67 @@ def choose(
     the newest key that may be restored, None for no limit. ``doubts``: those of earlier generations.
     ``reshards``: a key of another topology may be chosen.
     """
-    stock = holdings if isinstance(holdings, Stock) else Stock.of(holdings)
+    index = holdings if isinstance(holdings, Stock) else Stock.of(holdings)
     if trusted is not None:
-        doubts = (*doubts, Doubt(step=trusted[0], origin=trusted[1], until=sys.maxsize))
-    refused: list[str] = []
+        trusted_step, trusted_origin = trusted
+        doubts = (*doubts, Doubt(step=trusted_step, origin=trusted_origin, until=sys.maxsize))
+
+    rejections: list[str] = []
     incomplete: list[Key] = []
-    other: Copy | None = None
-    for key in newest_first(stock.samples):
-        own, homes, size = topology, slots, local_world_size  # the group that has captured the key
-        old = group_shape(stock.copies[key][0].topology) if reshards else None
-        if old is not None:
-            own = stock.copies[key][0].topology
-            if old.world_size != len(slots) * local_world_size:
-                homes = dict.fromkeys(range(old.nodes), "")
-                size = old.local_world_size
-        step = stock.step(key, own, size)
-        why = _excluded(step, banned, doubts)
+    incompatible: Copy | None = None
+    for key in newest_first(index.samples):
+        # The shape of the group that captured the key.
+        saved_topology = topology
+        saved_slots = slots
+        saved_local_size = local_world_size
+        sample = index.copies[key][0]
+        saved_shape = group_shape(sample.topology) if reshards else None
+        if saved_shape is not None:
+            saved_topology = sample.topology
+            if saved_shape.world_size != len(slots) * local_world_size:
+                saved_slots = dict.fromkeys(range(saved_shape.nodes), "")
+                saved_local_size = saved_shape.local_world_size
+
+        step = index.step(key, saved_topology, saved_local_size)
+        exclusion = _excluded(step, banned, doubts)
         if not step.by_rank:
-            if other is None and not why and stock.is_in_files(key):
-                other = stock.copies[key][0]
+            if incompatible is None and not exclusion and index.is_in_files(key):
+                incompatible = sample
             continue
-        if len(refused) >= _MAX_SHOWN and step.for_all is None and len(step.by_rank) < len(homes) * size:
-            refused.append(f"{_key_text(key)} is incomplete")  # only counted; a search would read all other keys
-            incomplete += [] if why else [key]
+
+        lacks_ranks = step.for_all is None and len(step.by_rank) < len(saved_slots) * saved_local_size
+        if len(rejections) >= _MAX_SHOWN and lacks_ranks:
+            rejections.append(f"{_key_text(key)} is incomplete")  # only counted; a search would read all other keys
+            if not exclusion:
+                incomplete.append(key)
             continue
-        why = why or differing(stock, key, own)
-        found = {} if why else _find(stock, step, homes)
-        missing = {rank: f.missing for rank, f in found.items() if f.missing}
-        if not why and not missing and other is not None:
-            held = f"the newest state that is held, {_key_text(other.key)}, is of {topology_words(other.topology)}"
-            fits = f"which only the earlier {_key_text(key)} fits"
-            reason = f"{held}; this group is of {topology_words(topology)}, {fits}"
+
+        exclusion = exclusion or differing(index, key, saved_topology)
+        if exclusion:
+            rejections.append(f"{_key_text(key)} {exclusion}")
+            continue
+
+        remote_ranks = _find(index, step, saved_slots)
+        missing = {rank: availability.missing for rank, availability in remote_ranks.items() if availability.missing}
+        if missing:
+            rejections.append(f"{_key_text(key)} {_missing_text(missing)}")
+            incomplete.append(key)
+            continue
+
+        if incompatible is not None:
+            mismatch = _describe_topology_mismatch(incompatible.key, [incompatible.topology], topology)
+            reason = f"{mismatch}, which matches only the earlier {_key_text(key)}"
             return NothingToRestore(reason=reason, lost=True, refused=True)
-        if not why and not missing:
-            is_resized = homes is not slots
-            if is_resized:
-                source = _of_donors(step, found, slots, local_world_size)
-            else:
-                source = _of_slots(step, found, slots)
-            choice = _choice(step, found, homes, source, refused, "" if own == topology else own)
-            return replace(choice, incomplete=tuple(incomplete))
-        refused.append(f"{_key_text(key)} {why or _missing_text(missing)}")
-        incomplete += [] if why else [key]
-    return replace(_nothing(stock, topology, refused), incomplete=tuple(incomplete))
+
+        if saved_slots is slots:
+            source = _of_slots(step, remote_ranks, slots)
+        else:
+            source = _of_donors(step, remote_ranks, slots, local_world_size)
+        other_topology = "" if saved_topology == topology else saved_topology
+        choice = _choice(step, remote_ranks, saved_slots, source, rejections, other_topology)
+        return replace(choice, incomplete=tuple(incomplete))
+
+    return replace(_nothing(index, topology, rejections), incomplete=tuple(incomplete))
 
 
 def choose_despite(
@@ -158,19 +176,26 @@ def choose_despite(
     A state that only the newest doubt covers is preferred to one that an ``earlier`` doubt has rolled back. States that
     the run has given up, with a doubt about all steps, are never taken.
     """
-    for kept in (earlier, tuple(d for d in earlier if not d.step)):
-        found = choose_with(kept)
-        if isinstance(found, RestoreChoice):
-            left = tuple(d for d in dict.fromkeys((*earlier, *doubts)) if not d.covers((found.step, found.origin)))
-            reason = f"{found.reason}; it is unverified and may be corrupt, but no trusted state is left"
-            return replace(found, trust="unverified", reason=reason), left
+    abandoned = tuple(suspect for suspect in earlier if suspect.step == 0)
+    for enforced_ranges in (earlier, abandoned):
+        choice = choose_with(enforced_ranges)
+        if isinstance(choice, RestoreChoice):
+            all_ranges = dict.fromkeys((*earlier, *doubts))
+            remaining = tuple(suspect for suspect in all_ranges if not suspect.covers((choice.step, choice.origin)))
+            reason = f"{choice.reason}; it is unverified and may be corrupt, but no trusted state is left"
+            return replace(choice, trust="unverified", reason=reason), remaining
     return None
 
 
 def copies_of(holdings: Iterable[Holdings], key: tuple[int, int], ranks: Iterable[int]) -> tuple[Copy, ...]:
     """Return the copies of one key for some ranks. A vault that prepares the key learns the digests from them."""
     wanted = set(ranks)
-    return tuple(c for h in holdings for c in h.copies if c.key == key and (c.rank in wanted or c.for_all))
+    return tuple(
+        copy
+        for inventory in holdings
+        for copy in inventory.copies
+        if copy.key == key and (copy.rank in wanted or copy.for_all)
+    )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -193,28 +218,30 @@ class Stock:
 
     @staticmethod
     def of(holdings: Iterable[Holdings]) -> Stock:
-        stock = Stock()
-        lists: dict[tuple[int, int], tuple[list[Copy], list[str]]] = {}
-        for h in sorted(holdings, key=lambda h: h.node_id):
-            if h.ever:
-                stock.ever.append(h.node_id)
-            if h.problem:
-                stock.problems.append(f"{h.node_id}: {h.problem}")
-            if h.unlisted:
-                stock.unlisted[h.node_id] = h.unlisted
-            if h.unreadable:
-                stock.unreadable[h.node_id] = h.unreadable
-            for copy in h.copies:
-                found = lists.get((copy.step, copy.origin))
-                if found is None:
-                    found = [], []
-                    lists[copy.key] = found
-                    stock.copies[copy.key], stock.nodes[copy.key] = found
-                if not found[0] or copy.is_banned or copy.history != found[0][0].history:
-                    stock.samples.append(copy)
-                found[0].append(copy)
-                found[1].append(h.node_id)
-        return stock
+        index = Stock()
+        entries: dict[tuple[int, int], tuple[list[Copy], list[str]]] = {}
+        for inventory in sorted(holdings, key=lambda inventory: inventory.node_id):
+            if inventory.ever:
+                index.ever.append(inventory.node_id)
+            if inventory.problem:
+                index.problems.append(f"{inventory.node_id}: {inventory.problem}")
+            if inventory.unlisted:
+                index.unlisted[inventory.node_id] = inventory.unlisted
+            if inventory.unreadable:
+                index.unreadable[inventory.node_id] = inventory.unreadable
+
+            for copy in inventory.copies:
+                entry = entries.get((copy.step, copy.origin))
+                if entry is None:
+                    entry = [], []
+                    entries[copy.key] = entry
+                    index.copies[copy.key], index.nodes[copy.key] = entry
+                copies, nodes = entry
+                if not copies or copy.is_banned or copy.history != copies[0].history:
+                    index.samples.append(copy)
+                copies.append(copy)
+                nodes.append(inventory.node_id)
+        return index
 
     @property
     def has_files(self) -> bool:
@@ -234,21 +261,24 @@ class Stock:
 
     def places(self, digests: Set[str], key: Key, homes: Set[str] | None) -> _Places:
         """Return where the parts with these digests are. Of other keys, look only at ``homes``, unless that is None."""
-        places = _Places()
-        for of, copies in self.copies.items() if digests else ():
-            pairs: Iterable[tuple[Copy, str]] = zip(copies, self.nodes[of], strict=True)
-            if homes is not None and of != key:
-                pairs = ((copies[i], node) for i, node in enumerate(self.nodes[of]) if node in homes)
+        locations = _Places()
+        if not digests:
+            return locations
+
+        for stored_key, copies in self.copies.items():
+            pairs: Iterable[tuple[Copy, str]] = zip(copies, self.nodes[stored_key], strict=True)
+            if homes is not None and stored_key != key:
+                pairs = ((copies[i], node) for i, node in enumerate(self.nodes[stored_key]) if node in homes)
             for copy, node in pairs:
                 if copy.shared.digest not in digests and copy.own.digest not in digests:
                     continue
                 for content in [(part.digest, part.length) for part in copy.held() if part.digest in digests]:
                     if copy.place == "durable":
-                        places.durable.add(content)
+                        locations.durable.add(content)
                     else:
-                        places.nodes[content][node] = None
-                        places.ranks[content].add(copy.rank)
-        return places
+                        locations.nodes[content][node] = None
+                        locations.ranks[content].add(copy.rank)
+        return locations
 
 
 @dataclass(slots=True)
@@ -291,7 +321,9 @@ class _Step:
         """Return for each rank of the slot how far its snapshot on this node is trusted, None if it is not there."""
         if (slot, home) not in self._trusts:
             parts = self.in_memory.get(home, {})
-            self._trusts[slot, home] = tuple(_trust_at_home(self.by_rank.get(r, ()), parts) for r in self.ranks(slot))
+            self._trusts[slot, home] = tuple(
+                _trust_at_home(self.by_rank.get(rank, ()), parts) for rank in self.ranks(slot)
+            )
         return self._trusts[slot, home]
 
 
@@ -319,38 +351,45 @@ class _Availability:
 
 def _find(stock: Stock, step: _Step, slots: Mapping[int, str]) -> dict[int, _Availability]:
     """Return where the ranks get their snapshots that their own node can not serve. Only they need a search."""
-    away = {
-        rank: home
-        for slot, home in slots.items()
-        if None in step.trusts(slot, home)
-        for rank, trust in zip(step.ranks(slot), step.trusts(slot, home), strict=True)
-        if trust is None
-    }
-    copies = {rank: step.by_rank.get(rank, []) for rank in away}
-    digests = {part.digest for of_rank in copies.values() for c in of_rank for part in (c.shared, c.own)}
-    if step.for_all is None:
-        files = []
-    else:
-        files = [_Availability(source="durable", trust=step.for_all[0].trust)]
-    for homes in (set(away.values()), None):  # another node seldom has a part in a copy of another key
-        places = stock.places(digests, step.key, homes)
-        found = {}
-        for rank, home in away.items():  # the nearest complete copy counts; vaults may disagree about the digests
-            candidates = [*(_availability(places, copy, home) for copy in copies[rank]), *files]
-            found[rank] = min(candidates, key=_Availability.distance, default=_Availability(missing=PART_NAMES))
-        if not any(copies[rank] and (f.missing or f.source == "durable") for rank, f in found.items()):
+    remote_ranks: dict[int, str] = {}
+    for slot, node in slots.items():
+        local_trusts = step.trusts(slot, node)
+        if None in local_trusts:
+            for rank, trust in zip(step.ranks(slot), local_trusts, strict=True):
+                if trust is None:
+                    remote_ranks[rank] = node
+
+    copies = {rank: step.by_rank.get(rank, []) for rank in remote_ranks}
+    digests = {part.digest for copy in chain.from_iterable(copies.values()) for part in (copy.shared, copy.own)}
+    from_files = []
+    if step.for_all is not None:
+        checkpoint, _ = step.for_all
+        from_files.append(_Availability(source="durable", trust=checkpoint.trust))
+
+    # Another node seldom has a part in a copy of another key, so all nodes (None) are searched only if needed.
+    for searched_nodes in (set(remote_ranks.values()), None):
+        locations = stock.places(digests, step.key, searched_nodes)
+        best_by_rank = {}
+        for rank, node in remote_ranks.items():  # the nearest complete copy counts; vaults may disagree about digests
+            candidates = [_availability(locations, copy, node) for copy in copies[rank]] + from_files
+            best_by_rank[rank] = min(candidates, key=_Availability.distance, default=_Availability(missing=PART_NAMES))
+        may_improve = any(
+            copies[rank] and (best.missing or best.source == "durable") for rank, best in best_by_rank.items()
+        )
+        if not may_improve:
             break
-    return found
+    return best_by_rank
 
 
 def _trust_at_home(copies: Sequence[Copy], parts: Mapping[str, int]) -> Trust | None:
     """Return the trust of a rank's most trusted copy, None if not all of that copy is among these parts."""
-    best = copies[0] if copies else None
+    if not copies:
+        return None
+    best = copies[0]
     for copy in copies:
         if copy.trust == "verified":
             best = copy
-    if best is None:
-        return None
+
     for part in (best.shared, best.own):
         if part.length and parts.get(part.digest) != part.length:
             return None
@@ -360,7 +399,7 @@ def _trust_at_home(copies: Sequence[Copy], parts: Mapping[str, int]) -> Trust | 
 def _availability(places: _Places, copy: Copy, home: str) -> _Availability:
     sources: list[Source] = ["local"]
     missing = []
-    others = []
+    remote_holders = []
     for name, part in copy.parts():
         content = part.digest, part.length
         holders = places.nodes[content]
@@ -368,17 +407,18 @@ def _availability(places: _Places, copy: Copy, home: str) -> _Availability:
         if part.length == 0 or home in holders:
             continue
         if holders:
-            elsewhere = len(ranks) > 1 or copy.rank not in ranks
-            sources.append("replica" if name == "shared" and elsewhere else "peer")
-            others.append(holders)
+            is_on_other_rank = len(ranks) > 1 or copy.rank not in ranks
+            sources.append("replica" if name == "shared" and is_on_other_rank else "peer")
+            remote_holders.append(holders)
         elif content in places.durable:
             sources.append("durable")
         else:
             missing.append(name)
-    if sources.count("replica") and "durable" not in sources:
+
+    if "replica" in sources and "durable" not in sources:
         sources = ["replica"]
     source = max(sources, key=_FARTHEST.__getitem__)
-    return _Availability(source=source, missing=tuple(missing), trust=copy.trust, holders=tuple(others))
+    return _Availability(source=source, missing=tuple(missing), trust=copy.trust, holders=tuple(remote_holders))
 
 
 def _of_slots(step: _Step, found: dict[int, _Availability], slots: Mapping[int, str]) -> dict[int, Source]:
@@ -398,29 +438,39 @@ def _of_donors(
 
     def is_local(slot: int) -> bool:
         parts = step.in_memory.get(slots[slot], {})
-        first = slot * local_world_size
-        donors = (donor_of(rank, len(found)) for rank in range(first, first + local_world_size))
+        first_rank = slot * local_world_size
+        donors = (donor_of(rank, len(found)) for rank in range(first_rank, first_rank + local_world_size))
         return all(_trust_at_home(step.by_rank[donor], parts) for donor in donors)
 
     return {slot: "local" if is_local(slot) else "peer" for slot in sorted(slots)}
 
 
 def _holders(step: _Step, found: dict[int, _Availability], slots: Mapping[int, str]) -> dict[int, tuple[str, ...]]:
-    more: defaultdict[int, set[str]] = defaultdict(set)
+    extra_holders: defaultdict[int, set[str]] = defaultdict(set)
     for rank, availability in found.items():
         slot = rank // step.local_world_size
         for holders in availability.holders:
-            if not any(node in holders for node in (*step.describers[slot], *more[slot])):
-                more[slot].update(islice(holders, _HOLDERS))
-    of_all = () if step.for_all is None else (step.for_all[1],)
-    return {s: tuple(sorted({*step.describers.get(s, ()), *more.get(s, ()), *of_all} - {slots[s]})) for s in slots}
+            if not any(node in holders for node in (*step.describers[slot], *extra_holders[slot])):
+                extra_holders[slot].update(islice(holders, _HOLDERS))
+
+    checkpoint_nodes = []
+    if step.for_all is not None:
+        _, reporter = step.for_all
+        checkpoint_nodes.append(reporter)
+
+    holders_by_slot = {}
+    for slot, slot_node in slots.items():
+        nodes = {*step.describers.get(slot, ()), *extra_holders.get(slot, ()), *checkpoint_nodes}
+        nodes.discard(slot_node)
+        holders_by_slot[slot] = tuple(sorted(nodes))
+    return holders_by_slot
 
 
 def _excluded(step: _Step, banned: frozenset[tuple[int, int]], doubts: tuple[Doubt, ...]) -> str:
     if any(doubt.covers(step.key) for doubt in doubts):
         return "is not trusted any more"
     if step.key in banned:
-        return "is banned, because it is damaged or has led to a failure"
+        return "is banned, because it is damaged or led to a failure"
     if step.finite:
         return ""
     return "holds values that are not finite"
@@ -432,22 +482,30 @@ def differing(stock: Stock, key: Key, topology: str) -> str:
     A failure may come before the group has compared its newest snapshots.
     """
 
-    def shared(of: Key) -> dict[int, StatePart]:
-        return {c.rank: c.shared for c in stock.copies[of] if c.topology == topology and c.place == "memory"}
+    def shared_parts(stored_key: Key) -> dict[int, StatePart]:
+        return {
+            copy.rank: copy.shared
+            for copy in stock.copies[stored_key]
+            if copy.topology == topology and copy.place == "memory"
+        }
 
-    if any(c.trust == "verified" for c in stock.copies[key]):
+    def is_verified(stored_key: Key) -> bool:
+        return any(copy.trust == "verified" for copy in stock.copies[stored_key])
+
+    if is_verified(key):
         return ""
-    older = (k for k in stock.copies if k < key and any(c.trust == "verified" for c in stock.copies[k]))
-    verified = max((k for k in older if shared(k)), default=None)
-    if verified is None:
+    older_verified = (other for other in stock.copies if other < key and is_verified(other))
+    reference_key = max((other for other in older_verified if shared_parts(other)), default=None)
+    if reference_key is None:
         return ""
-    now = shared(key)
-    digests_now: dict[str, set[str]] = {}
-    for rank, part in shared(verified).items():
-        if part.length and rank in now:
-            digests_now.setdefault(part.digest, set()).add(now[rank].digest)
-    if any(len(d) > 1 for d in digests_now.values()):
-        return "differs between ranks that were equal before"
+
+    current_parts = shared_parts(key)
+    replica_digests: dict[str, set[str]] = {}
+    for rank, part in shared_parts(reference_key).items():
+        if part.length and rank in current_parts:
+            replica_digests.setdefault(part.digest, set()).add(current_parts[rank].digest)
+    if any(len(digests) > 1 for digests in replica_digests.values()):
+        return "differs between ranks that were equal before, so it may be corrupt"
     return ""
 
 
@@ -460,41 +518,49 @@ def _choice(
     other_topology: str,
 ) -> RestoreChoice:
     key = step.key
+    descriptions = []
+    for name in _FARTHEST:
+        if source_slots := [slot for slot in source if source[slot] == name]:
+            descriptions.append(f"{_WORDS[name]}: {_numbered('slot', source_slots)}")
+    details = f"from {', '.join(descriptions)}"
     if other_topology:
-        saved_by = f"saved by {topology_words(other_topology)}; "
-    else:
-        saved_by = ""
-    by_source = {name: [s for s in source if source[s] == name] for name in _FARTHEST}
-    origins = ", ".join(f"{_WORDS[n]}: slot{'s' * (len(s) > 1)} {_spans(s)}" for n, s in by_source.items() if s)
-    newer = f"; {_first_few(refused)}" if refused else ""
-    verified = all(f.trust == "verified" for f in found.values())
-    verified = verified and not any("unverified" in step.trusts(slot, home) for slot, home in slots.items())
+        details = f"saved by {topology_words(other_topology)}; {details}"
+    reason = f"step {key.step} ({details})"
+    if refused:
+        reason += f"; {_first_few(refused)}"
+
+    remote_verified = all(availability.trust == "verified" for availability in found.values())
+    verified = remote_verified and not any("unverified" in step.trusts(slot, node) for slot, node in slots.items())
     return RestoreChoice(
         step=key.step,
         origin=key.origin,
         source=source,
         trust="verified" if verified else "unverified",
-        reason=f"step {key.step} ({saved_by}from {origins}){newer}",
+        reason=reason,
         topology=other_topology,
         holders=_holders(step, found, slots),
     )
 
 
 def _nothing(stock: Stock, topology: str, refused: list[str]) -> NothingToRestore:
-    others = sorted({c.topology for copies in stock.copies.values() for c in copies if c.topology != topology})
-    problems = f" ({_first_few(stock.problems)})" if stock.problems else ""
-    if others and not refused:
-        newest = max(c.key for copies in stock.copies.values() for c in copies)
-        held = (
-            f"the newest state that is held, {_key_text(newest)}, is of {_first_few(list(map(topology_words, others)))}"
-        )
-        reason = f"{held}; this group is of {topology_words(topology)}"
+    saved_topologies = {copy.topology for copies in stock.copies.values() for copy in copies}
+    other_topologies = sorted(saved_topologies - {topology})
+    if other_topologies and not refused:
+        newest = max(copy.key for copies in stock.copies.values() for copy in copies)
+        reason = _describe_topology_mismatch(newest, other_topologies, topology)
         return NothingToRestore(reason=reason, lost=True, refused=True)
+
+    problems = f" ({_first_few(stock.problems)})" if stock.problems else ""
     if not stock.ever:
         reason = _first_few(refused) or "no state has been captured yet"
         return NothingToRestore(reason=f"{reason}{problems}", lost=False)
-    held = _first_few(refused) or "no node has a copy any more"
-    return NothingToRestore(reason=f"no state is left that all ranks could restore: {held}{problems}", lost=True)
+    reason = _first_few(refused) or "no node has a copy any more"
+    return NothingToRestore(reason=f"no state is left that all ranks could restore: {reason}{problems}", lost=True)
+
+
+def _describe_topology_mismatch(key: Key, saved_topologies: list[str], topology: str) -> str:
+    saved_by = _first_few([topology_words(saved) for saved in saved_topologies])
+    return f"the newest state, {_key_text(key)}, was saved by {saved_by}, but this job has {topology_words(topology)}"
 
 
 def _key_text(key: Key) -> str:
@@ -502,17 +568,28 @@ def _key_text(key: Key) -> str:
 
 
 def _missing_text(missing: dict[int, tuple[str, ...]]) -> str:
+    ranks = _numbered("rank", sorted(missing))
     if all(names == PART_NAMES for names in missing.values()):
-        whole = ""
-    else:
-        whole = " whole"
-    return f"is incomplete (no{whole} copy of the state of rank{'s' * (len(missing) > 1)} {_spans(sorted(missing))})"
+        return f"is incomplete (no copy of the state of {ranks})"
+    return f"is incomplete (no complete copy of the state of {ranks})"
+
+
+def _numbered(noun: str, numbers: list[int]) -> str:
+    """Format numbers as "rank 3" or "ranks 1-3, 7"."""
+    suffix = "s" if len(numbers) > 1 else ""
+    return f"{noun}{suffix} {_spans(numbers)}"
 
 
 def _spans(numbers: list[int]) -> str:
     """Format 1, 2, 3, 7 as "1-3, 7"."""
-    spans = [[number for _, number in run] for _, run in groupby(enumerate(numbers), lambda at: at[1] - at[0])]
-    return ", ".join(str(s[0]) if len(s) == 1 else f"{s[0]}-{s[-1]}" for s in spans)
+    runs: list[list[int]] = []
+    previous = None
+    for number in numbers:
+        if previous != number - 1:
+            runs.append([])
+        runs[-1].append(number)
+        previous = number
+    return ", ".join(str(run[0]) if len(run) == 1 else f"{run[0]}-{run[-1]}" for run in runs)
 
 
 def _first_few(texts: list[str]) -> str:
