@@ -46,7 +46,8 @@ class MemoryRefused(VaultError):
 
 def whole_pages(size: int) -> int:
     """Return the capacity of a segment for ``size`` bytes."""
-    return max(PAGE_BYTES, -(-size // PAGE_BYTES) * PAGE_BYTES)
+    pages = -(-size // PAGE_BYTES)  # rounded up
+    return max(1, pages) * PAGE_BYTES
 
 
 def digest_of(view: memoryview, on_progress: Callable[[], None] = lambda: None) -> str:
@@ -58,8 +59,8 @@ def digest_of(view: memoryview, on_progress: Callable[[], None] = lambda: None) 
 
 def add_to(hasher: xxhash.xxh3_128, view: memoryview, on_progress: Callable[[], None] = lambda: None) -> None:
     for start in range(0, len(view), _HASH_BYTES):
-        with view[start : start + _HASH_BYTES] as piece:
-            hasher.update(piece)
+        with view[start : start + _HASH_BYTES] as chunk:
+            hasher.update(chunk)
         on_progress()
 
 
@@ -67,18 +68,18 @@ def copy_bytes(source: memoryview, target: memoryview) -> None:
     """Copy between two writable views of one length, without the interpreter lock."""
     assert len(source) == len(target)
     if len(source):
-        first = ctypes.c_char.from_buffer(source)
-        second = ctypes.c_char.from_buffer(target)
-        ctypes.memmove(ctypes.addressof(second), ctypes.addressof(first), len(source))
+        source_start = ctypes.c_char.from_buffer(source)
+        target_start = ctypes.c_char.from_buffer(target)
+        ctypes.memmove(ctypes.addressof(target_start), ctypes.addressof(source_start), len(source))
 
 
 def copy_with_digest(source: memoryview, target: memoryview, on_progress: Callable[[], None]) -> str:
     """Copy, and return the digest of ``target``. Each piece is hashed while it is still in the processor's cache."""
     hasher = xxhash.xxh3_128()
     for start in range(0, len(source), _COPY_BYTES):
-        with source[start : start + _COPY_BYTES] as here, target[start : start + _COPY_BYTES] as there:
-            copy_bytes(here, there)
-            add_to(hasher, there, on_progress)
+        with source[start : start + _COPY_BYTES] as source_chunk, target[start : start + _COPY_BYTES] as target_chunk:
+            copy_bytes(source_chunk, target_chunk)
+            add_to(hasher, target_chunk, on_progress)
     return hasher.hexdigest()
 
 
@@ -87,7 +88,7 @@ def _create(capacity: int, name: str) -> int:
         fd = linux.memfd_create(name, may_be_sealed=True)
         os.ftruncate(fd, capacity)
     except OSError as error:
-        raise MemoryRefused(f"a memory segment of {capacity} bytes cannot be created: {error}") from error
+        raise MemoryRefused(f"failed to create a shared memory segment of {capacity} bytes: {error}") from error
     fcntl.fcntl(fd, linux.F_ADD_SEALS, linux.F_SEAL_SHRINK | linux.F_SEAL_GROW | linux.F_SEAL_SEAL)
     return fd
 
@@ -98,7 +99,7 @@ def _adopt(capacity: int, fd: int) -> int:
         if os.fstat(fd).st_size == capacity and fcntl.fcntl(fd, linux.F_GET_SEALS) & linux.F_SEAL_SHRINK:
             return fd
     os.close(fd)
-    raise VaultError(f"this descriptor is not a memory segment of {capacity} bytes")
+    raise VaultError(f"the received file descriptor is not a memory segment with a fixed size of {capacity} bytes")
 
 
 class Segment:
@@ -112,7 +113,10 @@ class Segment:
         self.readers = 0
         self.is_closed = False
         self._map: mmap.mmap | None = None
-        self.fd = _create(self.capacity, name) if fd is None else _adopt(self.capacity, fd)
+        if fd is None:
+            self.fd = _create(self.capacity, name)
+        else:
+            self.fd = _adopt(self.capacity, fd)
 
     def touch(self, start: int = 0, end: int | None = None) -> None:
         """Allocate pages, which takes about a second per GiB. Raises MemoryRefused if the system has too little."""
@@ -121,10 +125,10 @@ class Segment:
             with self.view(start, end) as view:
                 if advise(view, POPULATE):  # unlike fallocate, this lets several threads work on one segment
                     return
-            for at in range(start, end, _TOUCH_BYTES):
-                os.posix_fallocate(self.fd, at, min(_TOUCH_BYTES, end - at))
+            for offset in range(start, end, _TOUCH_BYTES):
+                os.posix_fallocate(self.fd, offset, min(_TOUCH_BYTES, end - offset))
         except OSError as error:
-            raise MemoryRefused(f"the system cannot give {self.capacity} bytes of memory: {error}") from error
+            raise MemoryRefused(f"failed to allocate {self.capacity} bytes of host memory: {error}") from error
 
     def drop_pages(self) -> None:
         """Return the pages to the system although there is a reader, in a thread. The bytes become zeros."""
@@ -140,8 +144,8 @@ class Segment:
         with self._lock:
             if self._map is None:
                 self._map = mmap.mmap(self.fd, self.capacity, mmap.MAP_SHARED)
-            with memoryview(self._map) as whole:
-                return whole[start:end]
+            with memoryview(self._map) as full_view:
+                return full_view[start:end]
 
     def acquire(self) -> bool:
         """Keep the descriptor open until ``release``. Return False if it is already closed."""
@@ -154,10 +158,10 @@ class Segment:
     def release(self) -> None:
         with self._lock:
             self.readers -= 1
-            last = self.is_closed and self.readers == 0
-        if last and self.capacity > _LARGE_BYTES:
+            should_free = self.is_closed and self.readers == 0
+        if should_free and self.capacity > _LARGE_BYTES:
             threading.Thread(target=self._free, name="free", daemon=True).start()
-        elif last:
+        elif should_free:
             self._free()
 
     def close(self) -> None:
@@ -181,9 +185,9 @@ def host_room(held: int, fraction: float, below_peaks: Collection[int] = ()) -> 
 
     ``below_peaks``: for each worker, the bytes that it has released since its peak and may need again.
     """
-    free = [psutil.virtual_memory().available, *(group.free for group in cgroups.memory_groups())]
-    room = MemoryRoom(available=max(0, min(free)), held=held, fraction=fraction)
-    return room.at_peaks(below_peaks)
+    free_bytes = [psutil.virtual_memory().available, *(group.free for group in cgroups.memory_groups())]
+    headroom = MemoryRoom(available=max(0, min(free_bytes)), held=held, fraction=fraction)
+    return headroom.at_peaks(below_peaks)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -217,39 +221,46 @@ class SegmentPool:
 
     def take(self, capacity: int, what: str) -> Segment:
         """Return a new segment without allocated pages. Raises MemoryRefused with the numbers."""
-        wanted = whole_pages(capacity)
+        size = whole_pages(capacity)
         with self._lock:
-            room = self.room
+            headroom = self.room
             # Spare segments stay if their memory would not be enough, or they would be allocated again and again.
-            if not room.fits(wanted) and room.fits(wanted - sum(segment.charged for segment in self._spare)):
-                self.unspare(self._spare)
-                room = self.room
-            if not room.fits(wanted):
-                raise MemoryRefused(room.refusal(wanted, what))
-            segment = Segment(wanted)
-            segment.charged = wanted
-            self.held += wanted
-            self.allocated += wanted
+            if not headroom.fits(size):
+                spare_bytes = sum(segment.charged for segment in self._spare)
+                if headroom.fits(size - spare_bytes):
+                    self.unspare(self._spare)
+                    headroom = self.room
+            if not headroom.fits(size):
+                raise MemoryRefused(headroom.refusal(size, what))
+
+            segment = Segment(size)
+            segment.charged = size
+            self.held += size
+            self.allocated += size
             return segment
 
     def take_touched(self, capacity: int, what: str, on_progress: Callable[[], None] = lambda: None) -> Segment:
         """Return one segment with allocated pages, a spare one if its size fits. Raises MemoryRefused."""
         with self._lock:
-            most = capacity + min(capacity + (1 << 16), _SLACK_BYTES)
-            fits = [s for s in self._spare if capacity <= s.capacity <= most and not s.readers]
-            if fits:
-                best = min(fits, key=lambda s: s.capacity)
+            slack_bytes = min(capacity + (1 << 16), _SLACK_BYTES)
+            max_capacity = capacity + slack_bytes
+            reusable = [
+                spare for spare in self._spare if capacity <= spare.capacity <= max_capacity and not spare.readers
+            ]
+            if reusable:
+                best = min(reusable, key=lambda spare: spare.capacity)
                 self._spare.remove(best)
                 return best
+
         segment = self.take(capacity, what)
 
-        def touch(start: int) -> None:
+        def populate_chunk(start: int) -> None:
             segment.touch(start, start + _TOUCH_BYTES)
             on_progress()
 
         try:
-            with ThreadPoolExecutor(_TOUCHERS, "touch") as threads:
-                list(threads.map(touch, range(0, segment.capacity, _TOUCH_BYTES)))
+            with ThreadPoolExecutor(_TOUCHERS, "touch") as executor:
+                list(executor.map(populate_chunk, range(0, segment.capacity, _TOUCH_BYTES)))
         except MemoryRefused:
             self.give_back(segment)
             raise
@@ -293,34 +304,40 @@ class PartIndex:
         self._places: dict[str, list[PartPlace]] = {}
 
     def add(self, part: StatePart, segment: Segment, rank: int) -> PartPlace:
-        place = PartPlace(part=part, segment=segment, rank=rank)
+        location = PartPlace(part=part, segment=segment, rank=rank)
         with self._lock:
-            self._places.setdefault(part.digest, []).append(place)
-        return place
+            self._places.setdefault(part.digest, []).append(location)
+        return location
 
     def remove(self, places: Iterable[PartPlace]) -> None:
         with self._lock:
-            for place in places:
-                if others := [other for other in self._places.pop(place.part.digest, ()) if other is not place]:
-                    self._places[place.part.digest] = others
+            for location in places:
+                indexed = self._places.pop(location.part.digest, ())
+                remaining = [other for other in indexed if other is not location]
+                if remaining:
+                    self._places[location.part.digest] = remaining
 
     def has(self, part: StatePart) -> bool:
         with self._lock:
-            return any(place.part == part for place in self._places.get(part.digest, ()))
+            return any(location.part == part for location in self._places.get(part.digest, ()))
 
     def ranks(self, digest: str) -> list[int]:
         """Return the ranks whose snapshots here contain this part."""
         with self._lock:
-            return sorted({place.rank for place in self._places.get(digest, ())})
+            return sorted({location.rank for location in self._places.get(digest, ())})
 
     @contextmanager
     def reading(self, digest: str, *, but: Segment | None = None) -> Iterator[PartPlace | None]:
         """Yield a place that holds this part and keep it open meanwhile; None if there is none."""
+        location = None
         with self._lock:
-            places = self._places.get(digest, ())
-            place = next((each for each in places if each.segment is not but and each.segment.acquire()), None)
+            for candidate in self._places.get(digest, ()):
+                if candidate.segment is not but and candidate.segment.acquire():
+                    location = candidate
+                    break
+
         try:
-            yield place
+            yield location
         finally:
-            if place is not None:
-                place.segment.release()
+            if location is not None:
+                location.segment.release()

@@ -24,16 +24,19 @@ def advise(view: memoryview, advice: int) -> bool:
     """``view`` begins at a page. Return False if the system lacks this advice. Raises OSError if memory lacks."""
     madvise = ctypes.CDLL(None, use_errno=True).madvise
     madvise.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
-    holder = (ctypes.c_void_p * 16)()  # room for a Py_buffer, which begins with the address
-    ctypes.pythonapi.PyObject_GetBuffer(ctypes.py_object(view), holder, 0)  # ``from_buffer`` refuses a read-only view
-    address = holder[0] or 0
+
+    py_buffer = (ctypes.c_void_p * 16)()  # room for a Py_buffer, which begins with the address
+    # ``from_buffer`` refuses a read-only view.
+    ctypes.pythonapi.PyObject_GetBuffer(ctypes.py_object(view), py_buffer, 0)
+    address = py_buffer[0] or 0
     try:
         for start in range(0, len(view), _PIECE_BYTES):
-            if madvise(address + start, min(_PIECE_BYTES, len(view) - start), advice):
+            length = min(_PIECE_BYTES, len(view) - start)
+            if madvise(address + start, length, advice) != 0:
                 code = ctypes.get_errno()
                 if code in (errno.EINVAL, errno.ENOSYS):
                     return False
                 raise OSError(code, os.strerror(code))
     finally:
-        ctypes.pythonapi.PyBuffer_Release(holder)
+        ctypes.pythonapi.PyBuffer_Release(py_buffer)
     return True

@@ -62,7 +62,7 @@ class FilesSource:
         if rank not in self._copies:
             self._scan([rank] if len(self._copies) < self.one_by_one else None)
         if rank not in self._copies:
-            raise StateError(f"{self.directory} has no state of rank {rank} at {self.key}")
+            raise StateError(f"{self.directory} has no checkpoint file for rank {rank} at {self.key}")
         return self._copies[rank]
 
     def read(self, rank: int, part: str, offset: int, into: memoryview) -> None:
@@ -75,6 +75,7 @@ class FilesSource:
         copy = self.copy(rank)
         if part in copy.has:
             return copy
+
         searches: list[Collection[int] | None] = [self._writers, range(FIRST_RANKS), None]  # None: all ranks
         while True:
             for other in list(self._copies.values()):
@@ -83,13 +84,15 @@ class FilesSource:
             if not searches:
                 raise StateError(f"{self.directory} has no file with the parameters of rank {rank} at {self.key}")
             ranks = searches.pop(0)
-            self._scan(None if ranks is None else [each for each in ranks if each not in self._copies])
+            if ranks is not None:
+                ranks = [candidate for candidate in ranks if candidate not in self._copies]
+            self._scan(ranks)
 
     def _scan(self, ranks: Collection[int] | None) -> None:
-        found = layout.scan(self.directory, self.run_id, ranks, only=self.key)
-        self._writers |= found.writers
-        self._copies |= {copy.rank: copy for copy in found.copies}
-        if problem := found.unlisted or found.unreadable:
+        result = layout.scan(self.directory, self.run_id, ranks, only=self.key)
+        self._writers |= result.writers
+        self._copies |= {copy.rank: copy for copy in result.copies}
+        if problem := result.unlisted or result.unreadable:
             raise DurableError(problem)
 
 
@@ -118,58 +121,71 @@ class CheckedReader:
 
     def read(self, rank: int, part: str, offset: int, into: memoryview) -> None:
         """See ``StepSource.read``."""
-        wanted = self.source.copy(rank).part(part)
+        expected = self.source.copy(rank).part(part)
         end = offset + len(into)
-        if not 0 <= offset <= end <= wanted.length:
-            raise StateError(f"the {part} part of rank {rank} has {wanted.length} bytes, not those up to {end}")
+        if not 0 <= offset <= end <= expected.length:
+            raise StateError(
+                f"cannot read bytes {offset} to {end}: the {part} part of the snapshot of rank {rank} "
+                f"has {expected.length} bytes"
+            )
         if not len(into):
             return
-        touched = self._touched.setdefault(wanted, _Touched(rank, part))
+
+        progress = self._touched.setdefault(expected, _Touched(rank, part))
         # Large requests are faster, but the caller's own reads show how much memory it can spare.
         self._buffer_bytes = min(max(self._buffer_bytes, len(into) // 4), _MOST_BUFFER)
-        self._hash_until(touched, offset)
-        self.source.read(touched.rank, touched.name, offset, into)
-        if offset == touched.hashed:
-            touched.state.update(into)
-            touched.hashed = end
+        self._hash_until(progress, offset)
+        self.source.read(progress.rank, progress.name, offset, into)
+        if offset == progress.hashed:
+            progress.state.update(into)
+            progress.hashed = end
         else:
-            touched.earlier.append((offset, end, xxhash.xxh3_128_intdigest(into)))
+            progress.earlier.append((offset, end, xxhash.xxh3_128_intdigest(into)))
 
     def finish(self) -> None:
         """Read the rest of each part that was touched. Raises StateError if a byte was not that of the capture."""
-        for wanted, touched in self._touched.items():
-            self._hash_until(touched, wanted.length)
-            if touched.state.hexdigest() != wanted.digest or not self._agrees(touched, wanted):
-                what = f"the {touched.name} part of rank {touched.rank} at {self.source.key}"
-                if file := self.source.file_of(touched.rank, touched.name):
-                    raise StateError(f"{file} is damaged: {what} has another digest. {REMEDIES['damaged']}")
-                raise StateError(f"{what} is damaged: its bytes do not have the digest {wanted.digest}")
-            touched.earlier.clear()
+        for expected, progress in self._touched.items():
+            self._hash_until(progress, expected.length)
+            if progress.state.hexdigest() != expected.digest or not self._agrees(progress, expected):
+                description = f"the {progress.name} part of rank {progress.rank} at {self.source.key}"
+                if file := self.source.file_of(progress.rank, progress.name):
+                    raise StateError(f"{file} is damaged: digest mismatch in {description}. {REMEDIES['damaged']}")
+                raise StateError(f"{description} is damaged in memory: digest mismatch, expected {expected.digest}")
+            progress.earlier.clear()
 
     def _hash_until(self, touched: _Touched, end: int) -> None:
-        for start, piece in self._pieces(touched, touched.hashed, end):
-            touched.state.update(piece)
-            touched.hashed = start + len(piece)
+        for start, chunk in self._pieces(touched, touched.hashed, end):
+            touched.state.update(chunk)
+            touched.hashed = start + len(chunk)
 
     def _agrees(self, touched: _Touched, wanted: StatePart) -> bool:
         """Read the part again, and return whether the ranges that were read out of order are ranges of it."""
         if not touched.earlier:
             return True
-        whole = xxhash.xxh3_128()
-        waiting = sorted(set(touched.earlier), reverse=True)
-        begun: dict[tuple[int, int, int], xxhash.xxh3_128] = {}
-        for at, piece in self._pieces(touched, 0, wanted.length):
-            whole.update(piece)
-            while waiting and waiting[-1][0] < at + len(piece):
-                begun[waiting.pop()] = xxhash.xxh3_128()
-            for (start, end, digest), state in list(begun.items()):
-                state.update(piece[max(start - at, 0) : end - at])
-                if end <= at + len(piece) and begun.pop((start, end, digest)).intdigest() != digest:
-                    return False
-        return whole.hexdigest() == wanted.digest
+
+        part_hasher = xxhash.xxh3_128()
+        pending_ranges = sorted(set(touched.earlier), reverse=True)
+        range_hashers: dict[tuple[int, int, int], xxhash.xxh3_128] = {}
+        for offset, chunk in self._pieces(touched, 0, wanted.length):
+            part_hasher.update(chunk)
+            chunk_end = offset + len(chunk)
+            while pending_ranges:
+                next_start, _, _ = pending_ranges[-1]
+                if next_start >= chunk_end:
+                    break
+                range_hashers[pending_ranges.pop()] = xxhash.xxh3_128()
+
+            for (start, end, digest), hasher in list(range_hashers.items()):
+                hasher.update(chunk[max(start - offset, 0) : end - offset])
+                if end <= chunk_end:
+                    del range_hashers[start, end, digest]
+                    if hasher.intdigest() != digest:
+                        return False
+        return part_hasher.hexdigest() == wanted.digest
 
     def _pieces(self, touched: _Touched, start: int, end: int) -> Iterator[tuple[int, memoryview]]:
-        buffer = memoryview(bytearray(max(0, min(end - start, self._buffer_bytes))))
-        for at in range(start, end, self._buffer_bytes):
-            self.source.read(touched.rank, touched.name, at, buffer[: end - at])
-            yield at, buffer[: end - at]
+        buffer_bytes = max(0, min(end - start, self._buffer_bytes))
+        buffer = memoryview(bytearray(buffer_bytes))
+        for offset in range(start, end, self._buffer_bytes):
+            self.source.read(touched.rank, touched.name, offset, buffer[: end - offset])
+            yield offset, buffer[: end - offset]

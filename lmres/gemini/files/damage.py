@@ -44,7 +44,7 @@ class Damage:
         if isinstance(error, FileNotFoundError):
             return Damage(file=str(file), problem="is missing", kind="missing", step=step)
         kinds: dict[type, Kind] = {UnknownFormat: "newer", Misplaced: "foreign", PermissionError: "forbidden"}
-        kind: Kind = next((kind for of, kind in kinds.items() if isinstance(error, of)), "damaged")
+        kind: Kind = next((kind for error_type, kind in kinds.items() if isinstance(error, error_type)), "damaged")
         return Damage(file=str(file), problem=f"cannot be read: {error}", kind=kind, step=step)
 
     @property
@@ -65,8 +65,9 @@ class DamagedFile(DurableError):
 
 def explain(found: Sequence[Damage], instead: str) -> str:
     """Return one message for the files of a step. ``instead``: a sentence that says what is used."""
+    first = found[0]
     more = f" (and {len(found) - 1} more)" if len(found) > 1 else ""
-    return f"{found[0]}{more}. {instead}. {found[0].remedy}"
+    return f"{first}{more}. {instead}. {first.remedy}"
 
 
 def skipped(found: Iterable[Damage], restored: int) -> list[str]:
@@ -74,17 +75,20 @@ def skipped(found: Iterable[Damage], restored: int) -> list[str]:
 
     A missing file counts only in a newer step, because older ones may just be written or removed.
     """
-    steps: dict[int, list[Damage]] = {}
+    damage_by_step: dict[int, list[Damage]] = {}
     for damage in sorted(dict.fromkeys(found), key=lambda damage: (-damage.step, damage.kind == "missing")):
         if damage.kind != "missing" or damage.step > restored:
-            steps.setdefault(damage.step, []).append(damage)
+            damage_by_step.setdefault(damage.step, []).append(damage)
+
     lines = []
-    for step, files in list(steps.items())[:_MAX_LINES]:
-        if step > restored:
-            how = f" instead of step {step}"
+    for step, files in list(damage_by_step.items())[:_MAX_LINES]:
+        if not restored:
+            outcome = "No saved step is used"
+        elif step > restored:
+            outcome = f"Step {restored} is used instead of step {step}"
         else:
-            how = ", which does not need it"
-        lines.append(explain(files, f"Step {restored} is used{how}" if restored else "No saved step is used"))
-    if len(steps) > _MAX_LINES:
-        lines[-1] += ". 'lmres checkpoints verify' names the files of more such steps"
+            outcome = f"Step {restored} is used, which does not need this file"
+        lines.append(explain(files, outcome))
+    if len(damage_by_step) > _MAX_LINES:
+        lines[-1] += ". More steps are affected; run 'lmres checkpoints verify' to list their files"
     return lines

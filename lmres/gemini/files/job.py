@@ -91,19 +91,21 @@ class WriteJob:
 
     def run(self) -> None:
         """Do the job. A snapshot that fails does not stop the others. Raises the first error (DurableError)."""
-        known = self.snapshots[0].copy if self.snapshots else self.known
-        if self.reason.discards_newer and known is not None:
-            layout.discard_after(self.directory, self.run_id, known, self.retention)
+        sample = self.snapshots[0].copy if self.snapshots else self.known
+        if self.reason.discards_newer and sample is not None:
+            layout.discard_after(self.directory, self.run_id, sample, self.retention)
             try:
-                layout.ban_after(self.directory, self.run_id, known, self.retention)
+                layout.ban_after(self.directory, self.run_id, sample, self.retention)
             except DurableError as error:
                 self._errors.append(error)
+
         if any(snapshot.copy.rank == 0 for snapshot in self.snapshots):
             mark_skipped(self.directory, self.run_id, self.skipped)
         self._mark(self.reason.marks_before)
         in_parallel(self._write, self.snapshots, min(_WRITERS, len(self.snapshots)))
         if all(snapshot.is_written for snapshot in self.snapshots):
             self._mark(self.reason.marks_after)
+
         if self._errors:
             raise self._errors[0]
 
@@ -127,7 +129,7 @@ class WriteJob:
             self._errors.append(error)
 
     def _write_once(self, snapshot: SnapshotToWrite) -> None:
-        def moved(read_bytes: int) -> None:
+        def record_progress(read_bytes: int) -> None:
             snapshot.read_bytes = read_bytes
             self.on_progress()
 
@@ -138,10 +140,10 @@ class WriteJob:
             fds=snapshot.fds,
             shared_by=snapshot.shared_by,
             cancel=self._cancel,
-            moved=moved,
+            moved=record_progress,
         )
         if folder is None:
-            raise DurableError("it was cancelled")
+            raise DurableError("the checkpoint write was cancelled")
         snapshot.is_written = True
 
     def _make_room(self, error: DurableError, history: int) -> bool:
@@ -149,9 +151,13 @@ class WriteJob:
         may_be_full = not isinstance(error.__cause__, OSError) or error.__cause__.errno in _MAY_BE_FULL
         if not self.reason.makes_room or not may_be_full or self.is_cancelled:
             return False
+
         with self._room_lock:
             if self._has_made_room is None:
-                self._has_made_room = self.may_remove() and layout.prune_history(
-                    self.directory, self.run_id, history, self.retention, for_room=True
-                )
+                if self.may_remove():
+                    self._has_made_room = layout.prune_history(
+                        self.directory, self.run_id, history, self.retention, for_room=True
+                    )
+                else:
+                    self._has_made_room = False
             return self._has_made_room

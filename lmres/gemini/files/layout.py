@@ -136,7 +136,8 @@ def manifest_name(rank: int) -> str:
 
 def data_file(folder: Place, copy: Copy) -> Place:
     """Return the file beside the manifest, in the folder of a step. It has the ``data_parts`` of the snapshot."""
-    return folder / f"rank-{copy.rank:06d}.{'safetensors' if 'shared' in copy.has else 'own'}"
+    extension = "safetensors" if "shared" in copy.has else "own"
+    return folder / f"rank-{copy.rank:06d}.{extension}"
 
 
 def data_parts(copy: Copy) -> tuple[str, ...]:
@@ -152,9 +153,11 @@ def data_bytes(copy: Copy) -> int:
 
 def key_of(folder: Place) -> Key | None:
     """Return the key whose folder has exactly this name, or None."""
-    found = _STEP.fullmatch(folder.name)
-    key = Key(int(found[1]), int(found[2])) if found else None
-    if key is not None and step_folder(folder.parent, key) == folder:
+    match = _STEP.fullmatch(folder.name)
+    if match is None:
+        return None
+    key = Key(step=int(match[1]), origin=int(match[2]))
+    if step_folder(folder.parent, key) == folder:
         return key
     return None
 
@@ -182,7 +185,7 @@ class _Manifest(msgspec.Struct, omit_defaults=True):
 
 def encode_manifest(run_id: str, copy: Copy, shared_by: int | None = None) -> bytes:
     """Return the manifest of a snapshot. ``shared_by``: the rank that writes the shared part."""
-    is_named = shared_by is not None and shared_by >= FIRST_RANKS and "shared" not in copy.has
+    needs_writer_hint = shared_by is not None and shared_by >= FIRST_RANKS and "shared" not in copy.has
     manifest = _Manifest(
         format="lmres-image",
         version=_VERSIONS[-1],
@@ -196,7 +199,7 @@ def encode_manifest(run_id: str, copy: Copy, shared_by: int | None = None) -> by
         parts={name: _Part(xxh3_128=part.digest, length=part.length) for name, part in copy.parts()},
         history=copy.history,
         has=copy.has,
-        shared_by=shared_by if is_named else None,
+        shared_by=shared_by if needs_writer_hint else None,
     )
     fields = msgspec.to_builtins(manifest)
     return json.dumps({**fields, "check": _check(fields)}, indent=1).encode() + b"\n"
@@ -206,21 +209,26 @@ def open_manifest(storage: Storage[Place], path: Place) -> tuple[str, Copy, int 
     """Return the run id, the snapshot and ``shared_by`` of a manifest. Raises OSError or RecordError."""
     if storage.size(path) > _MAX_MANIFEST_BYTES:
         raise RecordError(f"the manifest has more than {_MAX_MANIFEST_BYTES} bytes")
+
     data = storage.read_small(path)
     try:
         fields = json.loads(data)
         version = fields["version"]
     except (KeyError, TypeError, ValueError, RecursionError) as error:
-        raise RecordError(f"the manifest is not valid: {error if data else 'it is empty'!s:.200}") from None
+        problem = str(error) if data else "it is empty"
+        raise RecordError(f"the manifest is not valid: {problem:.200}") from None
     if version not in _VERSIONS:  # before the check sum, which another version may compute differently
         raise UnknownFormat(
             f"the manifest has version {version!r:.40}, and this lmres reads versions up to {_VERSIONS[-1]}"
         )
+
     try:
-        if fields.pop("check", None) != _check(fields):
-            raise ValueError("its check sum is wrong")
+        stored_checksum = fields.pop("check", None)
+        if stored_checksum != _check(fields):
+            raise ValueError("checksum mismatch")
         manifest = msgspec.convert(fields, _Manifest)
-        has = manifest.has or (PART_NAMES if version == 1 else ("own",))
+        default_parts = PART_NAMES if version == 1 else ("own",)
+        stored_parts = manifest.has or default_parts
         parts = {name: StatePart(digest=part.xxh3_128, length=part.length) for name, part in manifest.parts.items()}
         copy = Copy(
             rank=manifest.rank,
@@ -228,7 +236,7 @@ def open_manifest(storage: Storage[Place], path: Place) -> tuple[str, Copy, int 
             origin=manifest.origin,
             shared=parts["shared"],
             own=parts["own"],
-            has=tuple(name for name in has if name != "log"),
+            has=tuple(name for name in stored_parts if name != "log"),
             place="durable",
             finite=manifest.finite,
             trust=manifest.trust,
@@ -260,24 +268,27 @@ class _Reader:
     _unfinished: set[Place] = field(default_factory=set)
 
     def steps(self, run: Place) -> dict[Key, Place]:
-        found = {}
+        folders = {}
         for folder in self.entries(run):
+            if match := _SKIPPED.fullmatch(folder.name):
+                first_step, last_step = map(int, match.groups())
+                if first_step <= last_step:
+                    self.skipped.append((first_step, last_step))
+                    continue
+
             key = key_of(folder)
-            if (stretch := _SKIPPED.fullmatch(folder.name)) and int(stretch[1]) <= int(stretch[2]):
-                self.skipped.append((int(stretch[1]), int(stretch[2])))
-            elif key is None:
+            if key is None:
                 self._skip_stray(folder)
             else:
-                found[key] = folder
-        return found
+                folders[key] = folder
+        return folders
 
     def entries(self, folder: Place) -> list[Place]:
         """Return what is in a folder, without hidden names and unfinished manifests."""
         try:
             paths = self.storage.list(folder)
-            drafted = {
-                path.name.rpartition(".")[0].removeprefix(DRAFT) for path in paths if path.name.startswith(DRAFT)
-            }
+            drafts = [path.name for path in paths if path.name.startswith(DRAFT)]
+            drafted = {name.rpartition(".")[0].removeprefix(DRAFT) for name in drafts}
             self._unfinished |= {path for path in paths if path.name in drafted and self._is_torn(path)}
             return [path for path in paths if not path.name.startswith(".") and path not in self._unfinished]
         except FileNotFoundError:
@@ -288,15 +299,15 @@ class _Reader:
 
     def existing(self, paths: Iterable[Place]) -> list[Place]:
         """Return those of these files that exist, without listing all others."""
-        found = []
+        existing_paths = []
         for path in paths:
             try:
                 self.storage.look(path)
-                found.append(path)
+                existing_paths.append(path)
             except OSError as error:
                 if error.errno not in _ABSENT:
                     self._note(path, error)
-        return found
+        return existing_paths
 
     def read_ahead(self, entries: Iterable[Place]) -> None:
         """Announce that the manifests among these entries of steps will be read."""
@@ -304,17 +315,20 @@ class _Reader:
 
     def _check_manifest(self, path: Place) -> None:
         key = key_of(path.parent)
-        name = _RANK.fullmatch(path.name)
-        if key is not None and name is not None:
-            _check_data(self.storage, path.parent, self._manifest(path.parent, key, int(name[1]))[0])
+        match = _RANK.fullmatch(path.name)
+        if key is not None and match is not None:
+            copy, _ = self._manifest(path.parent, key, rank=int(match[1]))
+            _check_data(self.storage, path.parent, copy)
 
     def _manifest(self, folder: Place, key: Key, rank: int) -> tuple[Copy, int | None]:
         """Return the snapshot of a rank, and its ``shared_by``. Raises OSError or RecordError."""
-        its_run, copy, shared_by = open_manifest(self.storage, folder / manifest_name(rank))
-        if its_run != self.run_id:
-            raise Misplaced(f"it belongs to the run {its_run!r:.100}")
+        stored_run_id, copy, shared_by = open_manifest(self.storage, folder / manifest_name(rank))
+        if stored_run_id != self.run_id:
+            raise Misplaced(f"it belongs to the run {stored_run_id!r:.100}")
         if (copy.key, copy.rank) != (key, rank):
-            raise Misplaced(f"it says {copy.key}, rank {copy.rank}, but it is stored as {key}, rank {rank}")
+            raise Misplaced(
+                f"the manifest describes {copy.key}, rank {copy.rank}, but it is stored as {key}, rank {rank}"
+            )
         return copy, shared_by
 
     def _is_torn(self, manifest: Place) -> bool:
@@ -326,14 +340,16 @@ class _Reader:
 
     def ranks(self, entries: list[Place]) -> dict[int, bool]:
         """Return the ranks that have files among these entries of a step, and whether each has a manifest."""
-        found: dict[int, bool] = {}
+        has_manifest: dict[int, bool] = {}
         for path in entries:
-            name = _RANK.fullmatch(path.name)
-            if name is not None:
-                found[int(name[1])] = found.get(int(name[1]), False) or name[2] == "json"
+            match = _RANK.fullmatch(path.name)
+            if match is not None:
+                rank_text, extension = match.groups()
+                rank = int(rank_text)
+                has_manifest[rank] = has_manifest.get(rank, False) or extension == "json"
             elif path.name not in _MARKS:
                 self._skip_stray(path)
-        return found
+        return has_manifest
 
     def copy(self, folder: Place, key: Key, rank: int) -> Copy | None:
         path = folder / manifest_name(rank)
@@ -379,8 +395,14 @@ def _reader(directory: str | Place, run_id: str) -> tuple[_Reader, Place]:
 
 def with_marks(copy: Copy, names: Collection[str]) -> Copy:
     """Return the snapshot with the marks that are among these names in the folder of its step."""
-    aside, banned, done, certified, rescued = (name in names for name in _MARKS)
-    return replace(copy, is_aside=aside, is_banned=banned, is_finished=done, is_certified=certified, is_rescued=rescued)
+    return replace(
+        copy,
+        is_aside=SET_ASIDE in names,
+        is_banned=BANNED in names,
+        is_finished=FINISHED in names,
+        is_certified=CERTIFIED in names,
+        is_rescued=RESCUED in names,
+    )
 
 
 def _is_manifest(name: str) -> bool:
@@ -394,32 +416,33 @@ def scan(directory: str | Place, run_id: str, ranks: Collection[int] | None = No
     returns only those of this key.
     """
     reader, run = _reader(directory, run_id)
-    copies: list[Copy] = []
     if only is None:
         steps = reader.steps(run)
     else:
         steps = {only: step_folder(run, only)}
-    if ranks is None:
-        reader.storage.ahead(reader.storage.list, steps.values())
-        listed = {key: reader.entries(folder) for key, folder in steps.items()}
-    elif ranks:
-        sought = {key: [steps[key] / name for name in (*_MARKS, *map(manifest_name, ranks))] for key in steps}
-        reader.storage.ahead(reader.storage.look, (path for paths in sought.values() for path in paths))
-        listed = {key: reader.existing(paths) for key, paths in sought.items()}
-    else:
-        listed = {}
-    reader.read_ahead(path for entries in listed.values() for path in entries)
-    for key, entries in listed.items():
+    entries_by_key = _list_steps(reader, steps, ranks)
+    reader.read_ahead(path for entries in entries_by_key.values() for path in entries)
+
+    copies: list[Copy] = []
+    for key, entries in entries_by_key.items():
         folder = steps[key]
         names = {path.name for path in entries}
-        there = reader.ranks(entries)
-        found = [copy for rank in there if (copy := reader.copy(folder, key, rank)) is not None]
-        copies += [with_marks(copy, names) for copy in found]
-        wanted = range(found[0].world_size if found and ranks is None else 0)
-        if (absent := next((rank for rank in wanted if rank not in there), None)) is not None:
-            reader.damage.append(Damage.of(folder / manifest_name(absent), FileNotFoundError(), key.step))
+        present_ranks = reader.ranks(entries)
+        step_copies = []
+        for rank in present_ranks:
+            copy = reader.copy(folder, key, rank)
+            if copy is not None:
+                step_copies.append(with_marks(copy, names))
+        copies += step_copies
+
+        if step_copies and ranks is None:
+            expected_ranks = range(step_copies[0].world_size)
+            missing_rank = next((rank for rank in expected_ranks if rank not in present_ranks), None)
+            if missing_rank is not None:
+                reader.damage.append(Damage.of(folder / manifest_name(missing_rank), FileNotFoundError(), key.step))
+
     return Scanned(
-        copies=tuple(sorted(copies, key=lambda found: (-found.step, -found.origin, found.rank))),
+        copies=tuple(sorted(copies, key=lambda copy: (-copy.step, -copy.origin, copy.rank))),
         problems=tuple(reader.problems[:MAX_PROBLEMS]),
         unlisted=reader.unlisted,
         unreadable=reader.unreadable,
@@ -430,20 +453,40 @@ def scan(directory: str | Place, run_id: str, ranks: Collection[int] | None = No
     )
 
 
+def _list_steps(reader: _Reader, steps: dict[Key, Place], ranks: Collection[int] | None) -> dict[Key, list[Place]]:
+    """Return the files of each step: all of them, or only the markers and the manifests of the given ranks."""
+    if ranks is None:
+        reader.storage.ahead(reader.storage.list, steps.values())
+        return {key: reader.entries(folder) for key, folder in steps.items()}
+    if not ranks:
+        return {}
+
+    names = [*_MARKS, *map(manifest_name, ranks)]
+    candidates = {key: [folder / name for name in names] for key, folder in steps.items()}
+    reader.storage.ahead(reader.storage.look, (path for paths in candidates.values() for path in paths))
+    return {key: reader.existing(paths) for key, paths in candidates.items()}
+
+
 def ban_after(directory: str | Place, run_id: str, copy: Copy, retention: Retention = Retention()) -> None:  # noqa: B008
     """Let the next job prefer this snapshot's step to newer ones that stay or are set aside. Raises DurableError."""
     reader, run = _reader(directory, run_id)
     try:
         steps = reader.steps(run)
         for key, folder in steps.items():
-            entries = reader.entries(folder) if key > copy.key else None
+            if key <= copy.key:
+                continue
+            entries = reader.entries(folder)
             if entries and (folder / SET_ASIDE in entries or retention.stays(key, steps)):
                 copies = (reader.copy(folder, key, rank) for rank in reader.ranks(entries))
-                if next((other.root for other in copies if other is not None), None) == copy.root:
+                lineage = next((other.root for other in copies if other is not None), None)
+                if lineage == copy.root:
                     storage_of(folder).put(folder / BANNED)
         storage_of(run).remove(step_folder(run, copy.key) / BANNED)
     except OSError as error:
-        raise DurableError(f"the next job may continue from another step than {copy.step}: {error}") from error
+        raise DurableError(
+            f"failed to mark step {copy.step} as the checkpoint to resume from, "
+            f"so the next job may continue from another step: {error}"
+        ) from error
 
 
 def read_part(
@@ -455,32 +498,38 @@ def read_part(
     moved: Callable[[], None] = lambda: None,
 ) -> None:
     """Read the part into ``into[:length]`` and check its digest. If it raises ``DurableError``, ignore the bytes."""
-    wanted = copy.part(part)
-    if len(into) < wanted.length:
-        raise DurableError(f"{wanted.length} bytes do not fit into memory of {len(into)}")
-    state = xxhash.xxh3_128()
-    hashed = 0
+    expected = copy.part(part)
+    if len(into) < expected.length:
+        raise DurableError(
+            f"cannot read the checkpoint: {expected.length} bytes do not fit into a buffer of {len(into)} bytes"
+        )
 
-    def reached(end: int) -> None:
-        nonlocal hashed
-        with into[hashed:end] as view:
-            state.update(view)
-        hashed = end
+    hasher = xxhash.xxh3_128()
+    hashed_bytes = 0
+
+    def hash_until(end: int) -> None:
+        nonlocal hashed_bytes
+        with into[hashed_bytes:end] as view:
+            hasher.update(view)
+        hashed_bytes = end
         moved()
 
     folder = step_folder(run_folder(directory, run_id), copy.key)
-    with _opened(folder, copy, part) as (storage, path, start), into[: wanted.length] as view:
+    with _opened(folder, copy, part) as (storage, path, start), into[: expected.length] as view:
         _check_data(storage, folder, copy)
-        storage.read(path, start, view, reached)
-    if state.hexdigest() != wanted.digest:
-        problem = f"has changed: the digest of its {part} part is not that in the manifest"
+        storage.read(path, start, view, hash_until)
+    if hasher.hexdigest() != expected.digest:
+        problem = f"has changed since it was written: the digest of its {part} part does not match the manifest"
         raise DamagedFile(Damage(file=str(path), problem=problem, step=copy.step))
 
 
 def read_range(folder: Place, copy: Copy, part: str, offset: int, into: memoryview) -> None:
     """Fill ``into`` from this offset of a part in a step's folder. No digest is checked. Raises ``DurableError``."""
-    if not 0 <= offset <= copy.part(part).length - len(into):
-        raise DurableError(f"the {part} part has {copy.part(part).length} bytes, not {len(into)} from {offset} on")
+    length = copy.part(part).length
+    if not 0 <= offset <= length - len(into):
+        raise DurableError(
+            f"cannot read {len(into)} bytes at offset {offset}: the checkpoint's {part} part has {length} bytes"
+        )
     with _opened(folder, copy, part) as (storage, path, start):
         storage.read(path, start + offset, into)
 
@@ -489,16 +538,20 @@ def read_range(folder: Place, copy: Copy, part: str, offset: int, into: memoryvi
 def _opened(folder: Place, copy: Copy, part: str) -> Iterator[tuple[Storage[Place], Place, int]]:
     """Yield the file of a part, and where the part begins in it. Errors of reading become ``DurableError``."""
     path = data_file(folder, copy)
+    offset = copy.own.length if part == "shared" else 0
     try:
-        yield storage_of(path), path, copy.own.length if part == "shared" else 0
+        yield storage_of(path), path, offset
     except (OSError, RecordError) as error:
         raise DamagedFile(Damage.of(path, error, copy.step)) from error
 
 
 def _check_data(storage: Storage[Place], folder: Place, copy: Copy) -> None:
-    if (size := storage.size(data_file(folder, copy))) != (wanted := data_bytes(copy)):
-        raise RecordError(f"it has {size} bytes but should have {wanted}")
-    storage.check_readable(data_file(folder, copy))
+    path = data_file(folder, copy)
+    size = storage.size(path)
+    expected_size = data_bytes(copy)
+    if size != expected_size:
+        raise RecordError(f"it has {size} bytes but should have {expected_size}")
+    storage.check_readable(path)
 
 
 def prune(
@@ -523,16 +576,18 @@ def prune(
     newest = max(keep, default=(-1, -1))
 
     def lacks_rank(key: Key) -> bool:
-        found = scan(directory, run_id, only=key)
-        is_known = not (found.unlisted or found.unreadable)
-        return is_known and (not found.copies or len(found.copies) < found.copies[0].world_size)
+        result = scan(directory, run_id, only=key)
+        if result.unlisted or result.unreadable:
+            return False
+        return not result.copies or len(result.copies) < result.copies[0].world_size
 
     def is_unwanted(key: Key, steps: Collection[Key]) -> bool:
         if key in also:
             return not retention.stays(key, steps) or lacks_rank(key)
         return key < newest and key not in keep and not retention.stays(key, steps)
 
-    return _remove_steps(directory, run_id, history or newest[1], is_unwanted, ranks, also)
+    _, newest_origin = newest
+    return _remove_steps(directory, run_id, history or newest_origin, is_unwanted, ranks, also)
 
 
 def prune_history(
@@ -542,11 +597,12 @@ def prune_history(
 
     ``for_room``: the store is full, so only the step from which a new job would continue counts as recent.
     """
-    found = scan(directory, run_id)
-    if found.unlisted:
+    result = scan(directory, run_id)
+    if result.unlisted:
         copies = []
     else:
-        copies = [copy for copy in found.copies if copy.root == history and not copy.is_aside]
+        copies = [copy for copy in result.copies if copy.root == history and not copy.is_aside]
+
     complete = list(complete_in_files(copies))
     if for_room:
         keep = complete[:1]
@@ -569,16 +625,18 @@ def _may_remove(reader: _Reader, folder: Place, key: Key, history: int, ranks: C
         with contextlib.suppress(OSError):  # without listing the files of all ranks, which every host would do
             reader.storage.look(folder / manifest_name(0))
             return False
+
     entries = reader.entries(folder)
-    complete = [rank for rank, has_manifest in reader.ranks(entries).items() if has_manifest]
+    complete_ranks = [rank for rank, has_manifest in reader.ranks(entries).items() if has_manifest]
     if reader.problems or folder / SET_ASIDE in entries:
         return False
-    if not complete:
+    if not complete_ranks:
         return key.origin >= history  # what a dead writer has left
-    if ranks is not None and min(complete) not in ranks:
+    if ranks is not None and min(complete_ranks) not in ranks:
         return False
+
     reader.read_ahead(entries)
-    copies = (reader.copy(folder, key, rank) for rank in complete)
+    copies = (reader.copy(folder, key, rank) for rank in complete_ranks)
     return all(copy is not None and copy.root == history for copy in copies)
 
 
@@ -594,19 +652,26 @@ def _remove_steps(
     steps = reader.steps(run)
     problems = [text for text in (reader.unlisted, reader.unreadable) if text]
     removed: list[Key] = []
-    refused: list[str] = []
+    removal_errors: list[str] = []
+
     for key, folder in steps.items():
-        of = None if key in also else ranks
-        if is_unwanted(key, steps) and _may_remove(_Reader(reader.storage, run_id), folder, key, history, of):
-            try:
-                # If this process ends meanwhile, the rest looks like what a dead writer has left. The manifest of the
-                # lowest rank stays longest, since it says which host removes.
-                reader.storage.remove_folder(folder, first=_is_manifest)
-                removed.append(key)
-            except FileNotFoundError:
-                pass  # another host has removed it
-            except OSError as error:
-                refused.append(f"{folder} cannot be removed: {error}")
-    refused += reader.storage.sweep(run)
-    problems += refused
-    return Pruned(removed=tuple(removed), problems=tuple(problems[:MAX_PROBLEMS]), refused=next(iter(refused), ""))
+        if not is_unwanted(key, steps):
+            continue
+        owned_ranks = None if key in also else ranks
+        if not _may_remove(_Reader(reader.storage, run_id), folder, key, history, owned_ranks):
+            continue
+        try:
+            # If this process ends meanwhile, the rest looks like what a dead writer has left. The manifest of the
+            # lowest rank stays longest, since it says which host removes.
+            reader.storage.remove_folder(folder, first=_is_manifest)
+            removed.append(key)
+        except FileNotFoundError:
+            pass  # another host has removed it
+        except OSError as error:
+            removal_errors.append(f"{folder} cannot be removed: {error}")
+
+    removal_errors += reader.storage.sweep(run)
+    problems += removal_errors
+    return Pruned(
+        removed=tuple(removed), problems=tuple(problems[:MAX_PROBLEMS]), refused=next(iter(removal_errors), "")
+    )

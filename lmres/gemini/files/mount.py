@@ -33,13 +33,14 @@ def probe(directory: str | Path) -> Probed:
     folder = Path(directory) / f".probe-{secrets.token_hex(8)}"
     path = folder / "written"
     data = secrets.token_bytes(64)
-    renames = True
-    doing = "create a folder"
-    made: list[Path] = []
-    unwritable: OSError | None = None
+    can_rename = True
+    operation = "create a folder"
+    created_folders: list[Path] = []
+    append_error: OSError | None = None
     try:
-        made = make_folder(folder)
-        doing = "write a file"
+        created_folders = make_folder(folder)
+
+        operation = "write a file"
         with path.open("xb", buffering=0) as file:
             file.write(data)
             sync(file.fileno())
@@ -47,28 +48,32 @@ def probe(directory: str | Path) -> Probed:
                 os.write(file.fileno(), data)
                 sync(file.fileno())
             except OSError as error:
-                unwritable = error
-        doing = "rename a file"
-        if renames := try_rename(path, folder / "renamed"):
+                append_error = error
+
+        operation = "rename a file"
+        can_rename = try_rename(path, folder / "renamed")
+        if can_rename:
             path = folder / "renamed"
-            if unwritable is not None:  # only with a rename are large files synchronised before their end
-                doing = "write on after a sync"
-                raise unwritable
+            if append_error is not None:  # only with a rename are large files synchronised before their end
+                operation = "append to a file after fsync"
+                raise append_error
         sync_folder(folder)
-        doing = "read a file"
+
+        operation = "read a file"
         if not path.read_bytes().startswith(data):
-            raise OSError(errno.EIO, "it has other bytes than were written")
-        doing = "remove a file"
+            raise OSError(errno.EIO, "the data read back differs from the data written")
+
+        operation = "remove a file"
         path.unlink()
     except OSError as error:
-        return Probed(problem=f"cannot {doing} in {directory}: {error.strerror or error}", renames=renames)
+        return Probed(problem=f"cannot {operation} in {directory}: {error.strerror or error}", renames=can_rename)
     finally:
         with contextlib.suppress(OSError):
             path.unlink()
         with contextlib.suppress(OSError):
-            for each in made:
-                each.rmdir()
-    return Probed(renames=renames)
+            for created in created_folders:
+                created.rmdir()
+    return Probed(renames=can_rename)
 
 
 def try_rename(path: Path, to: Path) -> bool:

@@ -72,10 +72,10 @@ class Folder:
         path.lstat()
 
     def size(self, path: Path) -> int:
-        found = path.lstat()
-        if not stat.S_ISREG(found.st_mode):  # a pipe must not be opened, since that may wait forever
-            raise RecordError(f"{path.name} is not a plain file")
-        return found.st_size
+        file_stat = path.lstat()
+        if not stat.S_ISREG(file_stat.st_mode):  # a pipe must not be opened, since that may wait forever
+            raise RecordError(f"{path.name} is not a regular file")
+        return file_stat.st_size
 
     def check_readable(self, path: Path) -> None:
         if not os.access(path, os.R_OK):
@@ -90,7 +90,7 @@ class Folder:
             for start in range(0, len(into), _READ_BYTES):
                 with into[start : start + _READ_BYTES] as view:
                     if file.readinto(view) != len(view):
-                        raise RecordError(f"{path.name} has fewer than {offset + len(into)} bytes")
+                        raise RecordError(f"{path.name} is truncated: it has fewer than {offset + len(into)} bytes")
                     reached(start + len(view))
 
     def ahead(self, call: Callable[[Path], object], paths: Iterable[Path]) -> None:
@@ -106,7 +106,8 @@ class Folder:
             path.unlink(missing_ok=True)  # another host may be faster
 
     def remove_folder(self, folder: Path, first: Callable[[str], bool]) -> None:
-        if not mount.try_rename(folder, folder.with_name(f"{_REMOVED}{folder.name}-{secrets.token_hex(4)}")):
+        hidden_folder = folder.with_name(f"{_REMOVED}{folder.name}-{secrets.token_hex(4)}")
+        if not mount.try_rename(folder, hidden_folder):
             for path in sorted(folder.iterdir(), reverse=True):
                 if first(path.name):
                     path.unlink(missing_ok=True)
@@ -114,13 +115,13 @@ class Folder:
 
     def sweep(self, parent: Path) -> Sequence[str]:
         problems = []
-        for gone in parent.glob(f"{_REMOVED}*"):  # also those that an earlier call has left
+        for hidden_folder in parent.glob(f"{_REMOVED}*"):  # also those that an earlier call has left
             try:
-                shutil.rmtree(gone)
+                shutil.rmtree(hidden_folder)
             except FileNotFoundError:
                 pass
             except OSError as error:
-                problems.append(f"{gone} cannot be removed: {error}")
+                problems.append(f"{hidden_folder} cannot be removed: {error}")
         return problems
 
 
@@ -132,7 +133,7 @@ def storage_of(place: Place) -> Storage[Place]:
 
 def probe(directory: str | Place) -> mount.Probed:
     """Write, read and remove a small file, as the writer of snapshots does."""
-    place = place_of(directory)
-    if isinstance(place, Url):
-        return Bucket(place).probe(place)
-    return mount.probe(place)
+    path = place_of(directory)
+    if isinstance(path, Url):
+        return Bucket(path).probe(path)
+    return mount.probe(path)

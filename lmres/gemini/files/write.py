@@ -61,22 +61,25 @@ def write_snapshot(
     data = _Data(copy, fds, cancel or threading.Event(), moved)
     if isinstance(folder, Url):
         return _upload(folder, run_id, data, manifest)
+
     writer = _FolderWriter(folder, data)
     try:
         make_folder(folder)
-        if (free := _free_bytes(folder)) is not None and free < data.total:
+        free_bytes = _free_bytes(folder)
+        if free_bytes is not None and free_bytes < data.total:
             raise DurableError(
-                f"{copy.key}, rank {copy.rank} needs {data.total} bytes in {folder}, "
-                f"{free} are free: remove files or give another directory"
+                f"the checkpoint of {copy.key}, rank {copy.rank} needs {data.total} bytes in {folder}, "
+                f"but only {free_bytes} are free: remove files or use another directory"
             )
         writer.write(manifest)
     except _Cancelled:
         return None
     except OSError as error:
-        free = _free_bytes(folder)
+        free_bytes = _free_bytes(folder)
+        free_space = "free space unknown" if free_bytes is None else f"{free_bytes} bytes free"
         raise DurableError(
-            f"{copy.key}, rank {copy.rank} could not be written to {folder}: {error.strerror or error}, after "
-            f"{data.done} of {data.total} bytes, {'unknown' if free is None else free} bytes free"
+            f"the checkpoint of {copy.key}, rank {copy.rank} could not be written to {folder}: "
+            f"{error.strerror or error}, after {data.done} of {data.total} bytes, {free_space}"
         ) from error
     finally:
         writer.remove_unfinished()
@@ -85,7 +88,8 @@ def write_snapshot(
 
 def mark(directory: str | Place, run_id: str, key: Key, name: str) -> None:
     """Put an empty file in the folder of a step, also if its snapshots come only later. Raises DurableError."""
-    _put(layout.step_folder(layout.run_folder(directory, run_id), key), name)
+    folder = layout.step_folder(layout.run_folder(directory, run_id), key)
+    _put(folder, name)
 
 
 def mark_skipped(directory: str | Place, run_id: str, stretches: Stretches) -> None:
@@ -100,7 +104,9 @@ def _put(folder: Place, name: str) -> None:
             make_folder(folder)
         storage_of(folder).put(folder / name)
     except OSError as error:
-        raise DurableError(f"{folder} cannot be marked as {name}: {error.strerror or error}") from error
+        raise DurableError(
+            f"failed to create the marker file '{name}' in {folder}: {error.strerror or error}"
+        ) from error
 
 
 class _Cancelled(Exception):
@@ -130,21 +136,26 @@ class _Data:
     def fill(self, into: memoryview) -> None:
         """Fill the memory with the next bytes. Raises DurableError at the end of a part that has another digest."""
         while into:
-            part = self.copy.part(self._left[0])
-            got = self._read(self._left[0], into[: min(CHUNK_BYTES, part.length - self._start)])
-            self._hasher.update(into[:got])
-            into = into[got:]
-            self._start += got
+            name = self._left[0]
+            part = self.copy.part(name)
+            chunk_bytes = min(CHUNK_BYTES, part.length - self._start)
+            bytes_read = self._read(name, into[:chunk_bytes])
+            self._hasher.update(into[:bytes_read])
+            into = into[bytes_read:]
+            self._start += bytes_read
+
             if self._start == part.length:
-                if (digest := self._hasher.hexdigest()) != part.digest:
+                digest = self._hasher.hexdigest()
+                if digest != part.digest:
                     raise DurableError(
-                        f"{self.copy.key}, rank {self.copy.rank} is not written: its memory has changed ({part.length} "
-                        f"bytes should have the digest {part.digest} and have {digest})"
+                        f"the checkpoint of {self.copy.key}, rank {self.copy.rank} was not written: its snapshot "
+                        f"changed in memory ({part.length} bytes have the digest {digest}, expected {part.digest})"
                     )
                 self._hasher = xxhash.xxh3_128()
                 self._start = 0
                 self._left = self._left[1:]
-            self.done += got
+
+            self.done += bytes_read
             self._moved(self.done)
 
     def chunks(self) -> Iterator[memoryview]:
@@ -158,11 +169,12 @@ class _Data:
     def _read(self, name: str, into: memoryview) -> int:
         self.check_cancel()
         fd = self._fds[name]
-        got = os.preadv(fd, [into], self._start)
-        if not got:
-            raise DurableError(f"the memory to write ends {self.copy.part(name).length - self._start} bytes early")
+        bytes_read = os.preadv(fd, [into], self._start)
+        if not bytes_read:
+            missing_bytes = self.copy.part(name).length - self._start
+            raise DurableError(f"failed to write a checkpoint: the snapshot buffer ends {missing_bytes} bytes early")
         if self._fds[name] == fd:
-            return got
+            return bytes_read
         return self._read(name, into)
 
 
@@ -174,8 +186,8 @@ def _upload(folder: Url, run_id: str, data: _Data, manifest: bytes) -> Url | Non
     """
     bucket = Bucket(folder)
     copy = data.copy
-    path = folder / layout.manifest_name(copy.rank)
-    draft = folder / f"{layout.DRAFT}{path.name}.0"
+    manifest_path = folder / layout.manifest_name(copy.rank)
+    draft = folder / f"{layout.DRAFT}{manifest_path.name}.0"
     try:
         if not bucket.is_atomic:
             if layout.scan(folder.parent.parent, run_id, [copy.rank], copy.key).copies:
@@ -183,13 +195,15 @@ def _upload(folder: Url, run_id: str, data: _Data, manifest: bytes) -> Url | Non
             bucket.put(draft)
         bucket.upload(folder / layout.data_file(folder, copy).name, data.total, data.fill)
         data.check_cancel()
-        bucket.put(path, manifest)
+        bucket.put(manifest_path, manifest)
         if not bucket.is_atomic:
             bucket.remove(draft)
     except _Cancelled:
         return None
     except OSError as error:
-        raise DurableError(f"{copy.key}, rank {copy.rank} could not be written to {folder}: {error}") from error
+        raise DurableError(
+            f"the checkpoint of {copy.key}, rank {copy.rank} could not be written to {folder}: {error}"
+        ) from error
     return folder
 
 
@@ -206,15 +220,15 @@ class _FolderWriter:
     def write(self, manifest: bytes) -> None:
         """Write both files. The draft of the manifest is first: it shows whether this file system renames."""
         draft = self._hidden(layout.DRAFT, self._manifest.name)
-        temporary = self._hidden(_TEMPORARY, self._manifest.name)
+        temp_manifest = self._hidden(_TEMPORARY, self._manifest.name)
         self._create(draft, [memoryview(manifest)])
-        if try_rename(draft, temporary):
-            self._unfinished = [temporary]
-            file = self._hidden(_TEMPORARY, self._file.name)
-            self._create(file, self._data.chunks(), syncs_early=True)
-            file.rename(self._file)
+        if try_rename(draft, temp_manifest):
+            self._unfinished = [temp_manifest]
+            temp_data = self._hidden(_TEMPORARY, self._file.name)
+            self._create(temp_data, self._data.chunks(), syncs_early=True)
+            temp_data.rename(self._file)
             sync_folder(self._folder)
-            temporary.rename(self._manifest)
+            temp_manifest.rename(self._manifest)
             self._unfinished = []
         else:
             self._write_in_place(manifest)
@@ -231,7 +245,9 @@ class _FolderWriter:
             path.unlink(missing_ok=True)
             self._file.unlink(missing_ok=True)
             self._create(self._file, self._data.chunks())
-        if not (path.is_file() and path.stat().st_size == len(manifest) and path.read_bytes() == manifest):
+
+        is_manifest_intact = path.is_file() and path.stat().st_size == len(manifest) and path.read_bytes() == manifest
+        if not is_manifest_intact:
             sync_folder(self._folder)
             path.unlink(missing_ok=True)
             self._create(path, [memoryview(manifest)])
@@ -258,21 +274,21 @@ class _FolderWriter:
         with path.open("xb", buffering=0) as file:
             self._unfinished.append(path)
             fd = file.fileno()
-            unsynced = 0
+            unsynced_bytes = 0
             device = os.fstat(fd).st_dev
-            is_local = syncs_early and Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}").exists()
+            use_direct_io = syncs_early and Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}").exists()
 
-            def put(chunk: memoryview) -> None:
-                nonlocal unsynced
-                if is_local:
+            def write_chunk(chunk: memoryview) -> None:
+                nonlocal unsynced_bytes
+                if use_direct_io:
                     set_direct(fd, len(chunk) == CHUNK_BYTES)
                 _write_all(fd, chunk)
-                unsynced += len(chunk)
-                if syncs_early and unsynced >= _SYNC_BYTES:
+                unsynced_bytes += len(chunk)
+                if syncs_early and unsynced_bytes >= _SYNC_BYTES:
                     _store(fd)
-                    unsynced = 0
+                    unsynced_bytes = 0
 
-            _overlapped(chunks, put)
+            _overlapped(chunks, write_chunk)
             _store(fd)
 
     def remove_unfinished(self) -> None:
@@ -285,21 +301,21 @@ class _FolderWriter:
 
 def _overlapped(chunks: Iterable[memoryview], put: Callable[[memoryview], None]) -> None:
     """Put each full chunk in a thread, while the next one is read."""
-    with ThreadPoolExecutor(1, "put") as thread:
-        running: Future[None] | None = None
+    with ThreadPoolExecutor(1, "put") as executor:
+        pending_write: Future[None] | None = None
         for chunk in chunks:
-            if running is not None:
-                running.result()
-            running = None
+            if pending_write is not None:
+                pending_write.result()
+            pending_write = None
             if len(chunk) == CHUNK_BYTES:
                 try:
-                    running = thread.submit(put, chunk)
+                    pending_write = executor.submit(put, chunk)
                 except RuntimeError:  # no thread starts, as in an interpreter that is ending
-                    thread.shutdown(cancel_futures=True)
-            if running is None:
+                    executor.shutdown(cancel_futures=True)
+            if pending_write is None:
                 put(chunk)
-        if running is not None:
-            running.result()
+        if pending_write is not None:
+            pending_write.result()
 
 
 def _store(fd: int) -> None:
@@ -312,15 +328,21 @@ def _store(fd: int) -> None:
 def _write_all(fd: int, data: memoryview) -> None:
     while data:
         try:
-            data = data[os.write(fd, data) :]
+            written = os.write(fd, data)
+            data = data[written:]
         except OSError as error:  # a direct write needs an alignment that only the file system knows
-            if error.errno != errno.EINVAL or not set_direct(fd, False):
+            if error.errno != errno.EINVAL:
+                raise
+            was_direct = set_direct(fd, False)
+            if not was_direct:
                 raise
 
 
 def _free_bytes(folder: Path) -> int | None:
     try:
-        found = os.statvfs(folder)
+        stats = os.statvfs(folder)
     except OSError:
         return None
-    return found.f_bavail * found.f_frsize if found.f_blocks else None  # some file systems do not report it
+    if not stats.f_blocks:  # some file systems do not report it
+        return None
+    return stats.f_bavail * stats.f_frsize

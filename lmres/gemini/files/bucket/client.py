@@ -54,7 +54,8 @@ class BucketEntry:
 
 def part_bytes(length: int) -> int:
     """Return the size of the parts of an upload, in whole MiB."""
-    return max(PART_BYTES, -(-length // (MOST_PARTS << 20)) << 20)
+    min_part_mib = -(-length // (MOST_PARTS << 20))  # rounded up
+    return max(PART_BYTES, min_part_mib << 20)
 
 
 def limit_s(length: int = 0) -> float:
@@ -79,10 +80,10 @@ class Client:
 
     def options(self, configured: dict[str, object]) -> dict[str, object]:
         """Return the arguments for the back end. ``configured``: those in the user's configuration of fsspec."""
-        limits: dict[str, object] = {"connection_timeout": 10, "read_timeout": int(REQUEST_S)}
+        timeouts: dict[str, object] = {"connection_timeout": 10, "read_timeout": int(REQUEST_S)}
         if not self._is_azure:
             return {}
-        return {**limits, "max_concurrency": _AZURE_BLOCKS, **configured}
+        return {**timeouts, "max_concurrency": _AZURE_BLOCKS, **configured}
 
     def _key(self, url: Url) -> str:
         return str(url)[len(str(self.root)) + 1 :]
@@ -90,51 +91,61 @@ class Client:
     def _connect(self) -> AbstractFileSystem:
         import fsspec
 
-        if self._service is not None:  # without a handler, Python prints the back end's errors with their signed URLs
+        configured = {}
+        if self._service is not None:
+            # Without a handler, Python prints the back end's errors with their signed URLs.
             logging.getLogger(self._service.package).addHandler(logging.NullHandler())
-        options = self.options(fsspec.config.conf.get(self._service.section, {}) if self._service else {})
-        return fsspec.url_to_fs(f"{self.root}/", **options, use_listings_cache=False, skip_instance_cache=True)[0]
+            configured = fsspec.config.conf.get(self._service.section, {})
+        options = self.options(configured)
+        fs, _ = fsspec.url_to_fs(f"{self.root}/", **options, use_listings_cache=False, skip_instance_cache=True)
+        return fs
 
     def request(self, url: Url, call: Callable[[AbstractFileSystem], T], *, tries: int | None = None) -> T:
         """Return the result of a call that gets the file system."""
-        end_s = time.monotonic() + PATIENCE_S
-        tried = 0
+        deadline_s = time.monotonic() + PATIENCE_S
+        attempts = 0
         while True:
             fs = None
             try:
                 with self._lock:
                     if self._fs is None:
-                        self._fs, self._made_s = within(REQUEST_S, self._connect), time.monotonic()
+                        connected = within(REQUEST_S, self._connect)
+                        self._made_s = time.monotonic()
+                        self._fs = connected
                     fs = self._fs
                 return call(fs)
             except ImportError as error:
-                missing = missing_back_end(str(url)) or f"{url.scheme}:// needs a package that is broken: {error}"
-                raise StoreRefusal(errno.EACCES, missing) from None
+                problem = missing_back_end(str(url)) or f"failed to import a package for {url.scheme}:// URLs: {error}"
+                raise StoreRefusal(errno.EACCES, problem) from None
             except Exception as error:
                 kind = kind_of(error, may_be_absent=fs is not None and not self.has_statuses)
-                found = failure(kind, error, url)
+                last_error = failure(kind, error, url)
+
             # A back end keeps the login that it found first, and some never connect again.
             is_stale = kind == "refused" or (kind in PASSING and not self.is_flat)
             if kind == "no login" or (is_stale and time.monotonic() > self._made_s + _RENEW_S):
                 self._fs = None
-            tried += 1
-            if kind not in PASSING or tried >= (tries or TRIES) or (tried > 1 and time.monotonic() > end_s):
-                raise found
-            time.sleep(_chance.uniform(0, THROTTLED_PAUSE_S if kind == "throttled" else PAUSE_S) * 2 ** (tried - 1))
+
+            attempts += 1
+            is_out_of_time = attempts > 1 and time.monotonic() > deadline_s
+            if kind not in PASSING or attempts >= (tries or TRIES) or is_out_of_time:
+                raise last_error
+            backoff_s = THROTTLED_PAUSE_S if kind == "throttled" else PAUSE_S
+            time.sleep(_chance.uniform(0, backoff_s) * 2 ** (attempts - 1))
 
     def _call(self, method: str, url: Url, *arguments: object, length: int = 0, **options: object) -> Any:
         def call(fs: AbstractFileSystem) -> object:
-            bound = partial(getattr(fs, method), fs._strip_protocol(str(url)), *arguments, **options)
-            if inspect.iscoroutinefunction(getattr(bound.func, "__wrapped__", None)):  # fsspec can cancel it
-                return bound(timeout=limit_s(length))
-            return within(limit_s(length), bound)
+            operation = partial(getattr(fs, method), fs._strip_protocol(str(url)), *arguments, **options)
+            if inspect.iscoroutinefunction(getattr(operation.func, "__wrapped__", None)):  # fsspec can cancel it
+                return operation(timeout=limit_s(length))
+            return within(limit_s(length), operation)
 
         return self.request(url, call)
 
     def list(self, folder: Url) -> dict[str, BucketEntry]:
         """Return all entries of a folder, and none if it does not exist."""
         try:
-            listed = self._call("ls", folder, detail=True)
+            listing = self._call("ls", folder, detail=True)
         except FileNotFoundError:
             try:
                 if self.is_flat:
@@ -144,9 +155,10 @@ class Client:
             except PermissionError:
                 pass  # the right to use objects does not include the right to see their bucket
             return {}
-        own = self.request(folder, lambda fs: fs._strip_protocol(str(folder))).strip("/")
-        names = ((info["name"].strip("/"), info) for info in listed)
-        return {name.rpartition("/")[2]: _entry(info) for name, info in names if name != own}
+
+        folder_path = self.request(folder, lambda fs: fs._strip_protocol(str(folder))).strip("/")
+        names = ((info["name"].strip("/"), info) for info in listing)
+        return {name.rpartition("/")[2]: _entry(info) for name, info in names if name != folder_path}
 
     def entry(self, url: Url) -> BucketEntry:
         return _entry(self._call("info", url))
@@ -172,24 +184,29 @@ class Client:
     def upload_parts(self, url: Url, length: int, size: int, fill: Fill) -> None:
         """Write through the file of the back end. It repeats requests itself: only it knows what has arrived."""
 
-        def once(call: Callable[[AbstractFileSystem], T], within_s: float = 0) -> T:
-            result: T = self.request(url, lambda fs: within(within_s or limit_s(step), partial(call, fs)), tries=1)
+        def request_once(call: Callable[[AbstractFileSystem], T], custom_timeout_s: float = 0) -> T:
+            result: T = self.request(
+                url, lambda fs: within(custom_timeout_s or limit_s(chunk_bytes), partial(call, fs)), tries=1
+            )
             return result
 
-        step = size * (_AZURE_BLOCKS if self._is_azure else 1)
+        chunk_bytes = size
+        if self._is_azure:
+            chunk_bytes *= _AZURE_BLOCKS
+
         self._make_parent(url)
-        file = once(lambda fs: fs.open(str(url), "wb", block_size=size))
+        file = request_once(lambda fs: fs.open(str(url), "wb", block_size=size))
         try:
-            memory = memoryview(bytearray(min(step, length)))
-            for start in range(0, length, step):
-                fill(memory[: length - start])
-                once(lambda _: file.write(memory[: length - start]))  # noqa: B023  (it is called at once)
-            once(lambda _: file.close())
+            buffer = memoryview(bytearray(min(chunk_bytes, length)))
+            for start in range(0, length, chunk_bytes):
+                fill(buffer[: length - start])
+                request_once(lambda _: file.write(buffer[: length - start]))  # noqa: B023  (it is called at once)
+            request_once(lambda _: file.close())
         except BaseException:
             if self.is_flat:
                 file.closed = True  # or the garbage collector would complete the object with the bytes so far
             with contextlib.suppress(OSError):  # the first error is reported
-                once(lambda _: file.discard() if self.is_flat else file.close(), ABORT_S)
+                request_once(lambda _: file.discard() if self.is_flat else file.close(), ABORT_S)
             raise
 
     def _make_parent(self, url: Url) -> None:

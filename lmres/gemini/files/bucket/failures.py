@@ -66,9 +66,9 @@ def _answer(error: BaseException) -> tuple[int, str, str]:
     for cause in _causes(error):
         response = getattr(cause, "response", None)
         if isinstance(response, dict):  # botocore
-            said = response.get("Error", {})
+            error_info = response.get("Error", {})
             status = response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0)
-            return status, said.get("Code") or "", said.get("Message") or ""
+            return status, error_info.get("Code") or "", error_info.get("Message") or ""
         status = getattr(cause, "status_code", None) or getattr(cause, "code", None)  # Azure, gcsfs
         if isinstance(status, int) and status >= 300:
             code = getattr(cause, "error_code", None) or ""
@@ -84,12 +84,15 @@ def kind_of(error: BaseException, *, may_be_absent: bool = True) -> Kind:
     for kind, codes in _CODES.items():
         if code in codes.split():
             return kind
+    if status in _STATUSES:
+        return _STATUSES[status]
     if status:
-        return _STATUSES.get(status, "rejected" if 300 <= status < 500 else "failed")
-    names = " ".join(kind.__name__ for cause in _causes(error) for kind in type(cause).__mro__)
-    if _NO_LOGIN.search(names):
+        return "rejected" if 300 <= status < 500 else "failed"
+
+    type_names = " ".join(base.__name__ for cause in _causes(error) for base in type(cause).__mro__)
+    if _NO_LOGIN.search(type_names):
         return "no login"
-    if _NO_ANSWER.search(names):  # also with a FileNotFoundError: a back end may have taken silence for absence
+    if _NO_ANSWER.search(type_names):  # also with a FileNotFoundError: a back end may have taken silence for absence
         return "unreachable"
     if isinstance(error, FileNotFoundError):
         return "absent" if may_be_absent else "no login"
@@ -107,38 +110,55 @@ def without_secrets(text: str) -> str:
     for name, value in os.environ.items():
         if len(value) >= 8 and _SECRET_NAME.search(name):
             text = text.replace(value, f"${name}")
-    text = re.sub(r"(?<=//)[^/\s]*@|\?[^\s'\"]+", "", text.strip().partition("\n")[0])
+    first_line, _, _ = text.strip().partition("\n")
+    text = re.sub(r"(?<=//)[^/\s]*@|\?[^\s'\"]+", "", first_line)
     text = re.sub(r"(?i)\b((?:sig|signature|credential|token|accountkey)=|bearer )[^\s'\"]+", r"\1...", text)
     return text[:240].rstrip(". ")
+
+
+def _summarize(error: BaseException) -> str:
+    """Return the HTTP status, the error code and the message of an error, without secrets."""
+    status, code, message = _answer(error)
+    details = filter(None, (str(status or ""), code, without_secrets(message)))
+    if summary := " ".join(dict.fromkeys(details)):
+        return summary
+    if "Timeout" in type(error).__name__:
+        return "timed out"
+    return type(error).__name__
 
 
 def failure(kind: Kind, error: BaseException, url: Url) -> OSError:
     """Return the error for the caller. It does not lead to ``error``, whose text may hold a signed URL."""
     if kind == "absent":
         return FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(url))
-    status, code, message = _answer(error)
-    said = " ".join(dict.fromkeys(filter(None, (str(status or ""), code, without_secrets(message)))))
-    said = said or ("no answer in time" if "Timeout" in type(error).__name__ else type(error).__name__)
+
+    detail = _summarize(error)
     service = SERVICES.get(url.scheme)
     root = url.root
-    login = service.login if service else "the configuration of fsspec"
     if service:
+        credentials = service.login
         server = f"the network, and {service.endpoint}"
     else:
+        credentials = "the fsspec configuration"
         server = "the network and the server"
-    number, text = {
+
+    error_number, message = {
         "no bucket": (errno.EACCES, f"the bucket {root} does not exist: create it, or correct its name"),
-        "no login": (errno.EACCES, f"no login for {root} was found ({said}): give one by {login}"),
+        "no login": (errno.EACCES, f"no credentials found for {root} ({detail}): provide them through {credentials}"),
         "refused": (
             errno.EACCES,
-            f"{root} refuses access ({said}): check the login ({login}) and its right to list, read, write and delete",
+            f"{root} denied access ({detail}): check the credentials ({credentials}) "
+            "and their permission to list, read, write and delete",
         ),
-        "rejected": (errno.EACCES, f"{root} rejects the request ({said}): check the URL and the settings of the store"),
-        "full": (errno.ENOSPC, f"{root} is full ({said}): remove files or raise its quota"),
-        "throttled": (errno.EAGAIN, f"{root} stays busy ({said}): if that lasts, write files less often"),
-        "unreachable": (errno.EHOSTUNREACH, f"{root} cannot be reached ({said}): check {server}"),
-        "failed": (errno.EIO, f"{root} fails ({said}): check the server, and that it has room"),
+        "rejected": (errno.EACCES, f"{root} rejected the request ({detail}): check the URL and the storage settings"),
+        "full": (errno.ENOSPC, f"{root} is full ({detail}): remove files or raise its quota"),
+        "throttled": (
+            errno.EAGAIN,
+            f"{root} is throttling requests ({detail}): if this persists, write checkpoints less often",
+        ),
+        "unreachable": (errno.EHOSTUNREACH, f"{root} cannot be reached ({detail}): check {server}"),
+        "failed": (errno.EIO, f"a request to {root} failed ({detail}): check the server and its free space"),
     }[kind]
-    if number == errno.EACCES:
-        return StoreRefusal(number, text)
-    return StoreFailure(number, text)
+    if error_number == errno.EACCES:
+        return StoreRefusal(error_number, message)
+    return StoreFailure(error_number, message)

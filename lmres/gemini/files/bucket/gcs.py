@@ -28,26 +28,28 @@ class GcsClient(MultipartClient):
 
         def call(fs: AbstractFileSystem) -> _Answer:
             path = f"{fs._location}/{self.root.name}/{quote(self._key(url))}?{query}"
-            answer: _Answer = fs.call(method, path, data=data, timeout=within_s)
-            return answer
+            response: _Answer = fs.call(method, path, data=data, timeout=within_s)
+            return response
 
         return self.request(url, call, tries=1)
 
     def _create(self, url: Url) -> str | None:
         try:
-            found = re.search(rb"<UploadId>([^<]+)", self._xml("POST", url, "uploads", CREATE_S)[1])
+            _, body = self._xml("POST", url, "uploads", CREATE_S)
         except OSError:  # some buckets, logins and emulators have no such uploads; the other way reports a real failure
             return None
-        return found[1].decode() if found else None
+        match = re.search(rb"<UploadId>([^<]+)", body)
+        return match[1].decode() if match else None
 
     def _send(self, url: Url, upload: str, number: int, data: bytearray) -> str:
         query = urlencode({"partNumber": number, "uploadId": upload})
-        return self._xml("PUT", url, query, limit_s(len(data)), data)[0].get("ETag", "")
+        headers, _ = self._xml("PUT", url, query, limit_s(len(data)), data)
+        return headers.get("ETag", "")
 
     def _complete(self, url: Url, upload: str, tags: Sequence[tuple[int, str]]) -> None:
         parts = "".join(f"<Part><PartNumber>{number}</PartNumber><ETag>{tag}</ETag></Part>" for number, tag in tags)
-        listed = f"<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>"
-        self._xml("POST", url, urlencode({"uploadId": upload}), 10 * limit_s(), listed.encode())  # it takes minutes
+        body = f"<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>"
+        self._xml("POST", url, urlencode({"uploadId": upload}), 10 * limit_s(), body.encode())  # it takes minutes
 
     def _cancel(self, url: Url, upload: str) -> None:
         self._xml("DELETE", url, urlencode({"uploadId": upload}), ABORT_S)

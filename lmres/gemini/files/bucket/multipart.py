@@ -16,7 +16,8 @@ from lmres.gemini.files.bucket.parallel import in_parallel
 from lmres.gemini.files.place import Url
 from lmres.gemini.memory import host_room
 
-LEAST_IN_FLIGHT, MOST_IN_FLIGHT = 8, 64
+LEAST_IN_FLIGHT = 8
+MOST_IN_FLIGHT = 64
 """Parts, for all uploads of a client together."""
 QUICK_S = 4.0
 _MEMORY_SHARE = 1 / 16
@@ -40,7 +41,8 @@ class PartWindow:
     def leave(self, *, was_quick: bool) -> None:
         with self._changed:
             self._used -= 1
-            self.size = max(LEAST_IN_FLIGHT, min(self.most, self.size + (1 if was_quick else -1)))
+            change = 1 if was_quick else -1
+            self.size = max(LEAST_IN_FLIGHT, min(self.most, self.size + change))
             self._changed.notify_all()
 
 
@@ -49,8 +51,8 @@ class MultipartClient(Client, ABC):
 
     def __init__(self, root: Url) -> None:
         super().__init__(root)
-        fitting = host_room(0, _MEMORY_SHARE).limit // (_COPIES * part_bytes(0))
-        self.window = PartWindow(max(LEAST_IN_FLIGHT, min(MOST_IN_FLIGHT, fitting)))
+        parts_in_budget = host_room(0, _MEMORY_SHARE).limit // (_COPIES * part_bytes(0))
+        self.window = PartWindow(max(LEAST_IN_FLIGHT, min(MOST_IN_FLIGHT, parts_in_budget)))
         self._unaborted: deque[tuple[Url, str]] = deque(maxlen=1000)
 
     @abstractmethod
@@ -76,13 +78,13 @@ class MultipartClient(Client, ABC):
                 self._abort(*self._unaborted.popleft())
 
     def upload_parts(self, url: Url, length: int, size: int, fill: Fill) -> None:
-        upload = self._create(url)
-        tags = dict[int, str]()
-        if upload is None:
+        upload_id = self._create(url)
+        etags = dict[int, str]()
+        if upload_id is None:
             super().upload_parts(url, length, size, fill)
             return
 
-        def parts() -> Iterator[tuple[int, bytearray]]:
+        def read_parts() -> Iterator[tuple[int, bytearray]]:
             for number, start in enumerate(range(0, length, size), 1):
                 self.window.enter()
                 try:
@@ -94,17 +96,18 @@ class MultipartClient(Client, ABC):
                 yield number, data
 
         def send(part: tuple[int, bytearray]) -> None:
-            (number, data), began_s = part, time.monotonic()
+            number, data = part
+            start_s = time.monotonic()
             try:
-                tags[number] = self._send(url, upload, number, data)
+                etags[number] = self._send(url, upload_id, number, data)
             finally:
-                self.window.leave(was_quick=number in tags and time.monotonic() - began_s < QUICK_S)
+                self.window.leave(was_quick=number in etags and time.monotonic() - start_s < QUICK_S)
 
         try:
-            in_parallel(send, parts(), self.window.most)
-            self._complete(url, upload, sorted(tags.items()))
+            in_parallel(send, read_parts(), self.window.most)
+            self._complete(url, upload_id, sorted(etags.items()))
         except BaseException:
-            self._abort(url, upload)
+            self._abort(url, upload_id)
             raise
 
     def _abort(self, url: Url, upload: str) -> None:

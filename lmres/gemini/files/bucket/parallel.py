@@ -16,7 +16,7 @@ def in_parallel(work: Callable[[T], object], items: Iterable[T], threads: int) -
 
     After an error no more work begins. It is raised when all that has begun is over.
     """
-    left = iter(items)
+    remaining = iter(items)
     lock = threading.Lock()
     errors = list[BaseException]()
     started: list[threading.Thread] = []
@@ -27,7 +27,7 @@ def in_parallel(work: Callable[[T], object], items: Iterable[T], threads: int) -
                 with lock:
                     if errors:
                         return
-                    item = next(left)
+                    item = next(remaining)
                     if len(started) + 1 < threads:
                         with contextlib.suppress(RuntimeError):  # no more threads: those that run do the work
                             thread = threading.Thread(target=run, name="lmres-bucket", daemon=True)
@@ -49,7 +49,7 @@ def in_parallel(work: Callable[[T], object], items: Iterable[T], threads: int) -
 
 def within(limit_s: float, call: Callable[[], T]) -> T:
     """Return the result of a call that cannot be interrupted. Raises TimeoutError, and leaves the call to itself."""
-    result = in_thread(call)
-    if not wait([result], limit_s).done:
+    future = in_thread(call)
+    if not wait([future], limit_s).done:
         raise TimeoutError
-    return result.result()
+    return future.result()

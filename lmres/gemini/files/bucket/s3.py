@@ -31,9 +31,9 @@ class S3Client(MultipartClient):
     has_statuses = True
 
     def options(self, configured: dict[str, Any]) -> dict[str, object]:
-        once = {"total_max_attempts": 1}  # ``request`` repeats
-        ours = {"retries": once, "max_pool_connections": _CONNECTIONS, "read_timeout": SILENCE_S}
-        return {"config_kwargs": ours | configured.get("config_kwargs", {})}
+        no_retries = {"total_max_attempts": 1}  # ``request`` repeats
+        defaults = {"retries": no_retries, "max_pool_connections": _CONNECTIONS, "read_timeout": SILENCE_S}
+        return {"config_kwargs": defaults | configured.get("config_kwargs", {})}
 
     def _connect(self) -> AbstractFileSystem:
         fs = super()._connect()
@@ -53,29 +53,31 @@ class S3Client(MultipartClient):
             except FileNotFoundError:  # S3 would answer with an empty page
                 page = {}
             if "IsTruncated" not in page or (page["IsTruncated"] and not page.get("NextContinuationToken")):
-                problem = f"the server of {self.root} does not answer ListObjectsV2 as S3 does: check AWS_ENDPOINT_URL"
+                problem = f"the server of {self.root} sent an invalid ListObjectsV2 response: check AWS_ENDPOINT_URL"
                 raise StoreFailure(errno.EIO, problem)
-            for found in page.get("Contents", ()):
-                yield found["Key"][len(prefix) :], BucketEntry(found["Size"], found.get("ETag", ""))
-            for found in page.get("CommonPrefixes", ()):
-                yield found["Prefix"][len(prefix) :].rstrip("/"), BucketEntry(None)
+
+            for item in page.get("Contents", ()):
+                yield item["Key"][len(prefix) :], BucketEntry(item["Size"], item.get("ETag", ""))
+            for item in page.get("CommonPrefixes", ()):
+                yield item["Prefix"][len(prefix) :].rstrip("/"), BucketEntry(None)
             if not page["IsTruncated"]:
                 return
             list_page = partial(list_page, ContinuationToken=page["NextContinuationToken"])
 
     def list(self, folder: Url) -> dict[str, BucketEntry]:
-        return {name: entry for name, entry in self._pages(folder, f"{self._key(folder)}/".lstrip("/")) if name}
+        prefix = f"{self._key(folder)}/".lstrip("/")
+        return {name: entry for name, entry in self._pages(folder, prefix) if name}
 
     def entry(self, url: Url) -> BucketEntry:
         """The answer to HEAD would not distinguish a missing object from a missing bucket."""
         if self.root.name.endswith(_DIRECTORY_BUCKETS):
             with contextlib.suppress(FileNotFoundError):
-                found = self._s3("head_object", url, Key=self._key(url))
-                return BucketEntry(found["ContentLength"], found.get("ETag", ""))
+                response = self._s3("head_object", url, Key=self._key(url))
+                return BucketEntry(response["ContentLength"], response.get("ETag", ""))
             next(self._pages(url, f"{self._key(url)}/"), None)  # raises if the bucket is missing
         else:
-            for rest, entry in self._pages(url, self._key(url)):
-                if not rest:
+            for suffix, entry in self._pages(url, self._key(url)):
+                if not suffix:
                     return entry
         raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(url))
 
@@ -90,9 +92,9 @@ class S3Client(MultipartClient):
         return str(send(PartNumber=number, Body=data, within_s=limit_s(len(data)))["ETag"])
 
     def _complete(self, url: Url, upload: str, tags: Sequence[tuple[int, str]]) -> None:
-        listed = {"Parts": [{"PartNumber": number, "ETag": tag} for number, tag in tags]}
+        part_list = {"Parts": [{"PartNumber": number, "ETag": tag} for number, tag in tags]}
         complete = partial(self._s3, "complete_multipart_upload", url, Key=self._key(url), UploadId=upload)
-        complete(MultipartUpload=listed, within_s=10 * limit_s())  # it takes minutes
+        complete(MultipartUpload=part_list, within_s=10 * limit_s())  # it takes minutes
 
     def _cancel(self, url: Url, upload: str) -> None:
         self._s3("abort_multipart_upload", url, Key=self._key(url), UploadId=upload, within_s=ABORT_S, tries=1)

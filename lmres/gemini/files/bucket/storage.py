@@ -35,8 +35,11 @@ _REMEMBERED_FILES = 1 << 15
 def client_of(root: Url, pid: int) -> Client:
     """A forked process gets its own. It keeps that of its parent, since closing it would wait for a thread."""
     service = SERVICES.get(root.scheme)
-    kind = S3Client if service is SERVICES["s3"] else GcsClient if service is SERVICES["gs"] else Client
-    return kind(root)
+    if service is SERVICES["s3"]:
+        return S3Client(root)
+    if service is SERVICES["gs"]:
+        return GcsClient(root)
+    return Client(root)
 
 
 @functools.lru_cache(_REMEMBERED_FILES)
@@ -62,21 +65,22 @@ class Bucket:
                 self._answers[what, path] = ask(path)
             except OSError as error:
                 self._answers[what, path] = error
-                is_one_file = what == "read" and isinstance(error, PermissionError)  # it may be archived
-                if not is_one_file and not isinstance(error, FileNotFoundError):
+                affects_one_file = what == "read" and isinstance(error, PermissionError)  # it may be archived
+                if not affects_one_file and not isinstance(error, FileNotFoundError):
                     self._failure = error
-        answer: T = self._answers[what, path]
-        if isinstance(answer, OSError):
-            raise answer.with_traceback(None)
-        return answer
+
+        response: T = self._answers[what, path]
+        if isinstance(response, OSError):
+            raise response.with_traceback(None)
+        return response
 
     def _entry(self, path: Url) -> BucketEntry:
         if ("list", path.parent) not in self._answers:
             return self._once("entry", path, self._client.entry)
-        found = self._once("list", path.parent, self._client.list).get(path.name)
-        if found is None:
+        entry = self._once("list", path.parent, self._client.list).get(path.name)
+        if entry is None:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(path))
-        return found
+        return entry
 
     def list(self, folder: Url) -> Sequence[Url]:
         return [folder / name for name in sorted(self._once("list", folder, self._client.list))]
@@ -87,7 +91,7 @@ class Bucket:
     def size(self, path: Url) -> int:
         size = self._entry(path).size
         if size is None:
-            raise RecordError(f"{path.name} is not a plain file")
+            raise RecordError(f"{path.name} is not a regular file")
         return size
 
     def check_readable(self, path: Url) -> None:
@@ -101,31 +105,31 @@ class Bucket:
 
     def read(self, path: Url, offset: int, into: memoryview, reached: Callable[[int], None] = lambda _: None) -> None:
         lock = threading.Lock()
-        arrived = set[int]()
-        whole = 0
+        received_offsets = set[int]()
+        contiguous_bytes = 0
 
         def read_range(start: int) -> None:
-            nonlocal whole
+            nonlocal contiguous_bytes
             end = min(start + RANGE_BYTES, len(into))
             data = self._client.get(path, offset + start, offset + end)
             if len(data) != end - start:
-                raise RecordError(f"{path.name} has fewer than {offset + len(into)} bytes")
+                raise RecordError(f"{path.name} is truncated: it has fewer than {offset + len(into)} bytes")
             into[start:end] = data
             with lock:
-                arrived.add(start)
-                while whole in arrived:
-                    whole += RANGE_BYTES
-                reached(min(whole, len(into)))
+                received_offsets.add(start)
+                while contiguous_bytes in received_offsets:
+                    contiguous_bytes += RANGE_BYTES
+                reached(min(contiguous_bytes, len(into)))
 
         starts = range(0, len(into), RANGE_BYTES)
         in_parallel(read_range, starts, min(_RANGES_AT_ONCE, len(starts)))
 
     def ahead(self, call: Callable[[Url], object], paths: Iterable[Url]) -> None:
-        def ask(path: Url) -> None:
+        def prefetch(path: Url) -> None:
             with contextlib.suppress(OSError, RecordError):  # the call that was announced raises it
                 call(path)
 
-        in_parallel(ask, paths, REQUESTS_AT_ONCE)
+        in_parallel(prefetch, paths, REQUESTS_AT_ONCE)
 
     def put(self, path: Url, data: bytes = b"") -> None:
         self._answers.clear()
@@ -142,7 +146,8 @@ class Bucket:
     def remove_folder(self, folder: Url, first: Callable[[str], bool]) -> None:
         paths = self.list(folder)
         early = [path for path in paths if first(path.name)]
-        for group in (early[1:], early[:1], [path for path in paths if not first(path.name)]):
+        late = [path for path in paths if not first(path.name)]
+        for group in (early[1:], early[:1], late):
             in_parallel(self._client.remove, group, REQUESTS_AT_ONCE)
         self._answers["list", folder] = {}
         self._client.remove_empty(folder)
@@ -156,18 +161,18 @@ class Bucket:
         """Try each right that snapshots need. The listing is first, since some servers create a bucket for a write."""
         path = directory / f".probe-{secrets.token_hex(8)}"
         data = secrets.token_bytes(64)
-        doing = "list files"
+        operation = "list files"
         try:
             self._client.list(path)
-            doing = "write a file"
+            operation = "write a file"
             self.put(path, data)
             try:
-                doing = "read a file"
+                operation = "read a file"
                 if self.read_small(path) != data:
-                    raise OSError(errno.EIO, "it has other bytes than were written")
-                doing = "remove a file"
+                    raise OSError(errno.EIO, "the data read back differs from the data written")
+                operation = "remove a file"
             finally:
                 self.remove(path)
         except OSError as error:
-            return Probed(problem=f"cannot {doing} in {directory}: {error.strerror or error}", renames=False)
+            return Probed(problem=f"cannot {operation} in {directory}: {error.strerror or error}", renames=False)
         return Probed(renames=False)
