@@ -47,14 +47,18 @@ class _Planner(DefaultSavePlanner):  # type: ignore[misc]
         return self.plan
 
     def _chunks(self, item: WriteItem) -> Iterator[WriteItem]:
-        whole = self.wholes.get(id(self.state_dict[item.index.fqn]))
-        if whole is None or whole.nbytes <= _LEAST_CHUNK_BYTES:
+        tensor = self.wholes.get(id(self.state_dict[item.index.fqn]))
+        if tensor is None or tensor.nbytes <= _LEAST_CHUNK_BYTES:
             yield item
             return
-        steps = _chunk_shape(whole)
-        for start in itertools.product(*(range(0, size, step) for size, step in zip(whole.shape, steps, strict=True))):
-            sizes = [min(step, size - at) for at, step, size in zip(start, steps, whole.shape, strict=True)]
-            chunk = ChunkStorageMetadata(offsets=torch.Size(start), sizes=torch.Size(sizes))
+
+        strides = _chunk_shape(tensor)
+        offsets_by_dim = [range(0, size, stride) for size, stride in zip(tensor.shape, strides, strict=True)]
+        for offsets in itertools.product(*offsets_by_dim):
+            sizes = [
+                min(stride, size - offset) for offset, stride, size in zip(offsets, strides, tensor.shape, strict=True)
+            ]
+            chunk = ChunkStorageMetadata(offsets=torch.Size(offsets), sizes=torch.Size(sizes))
             index = replace(item.index, offset=chunk.offsets)
             data = replace(item.tensor_data, chunk=chunk)
             yield replace(item, index=index, type=WriteItemType.SHARD, tensor_data=data)
@@ -62,28 +66,32 @@ class _Planner(DefaultSavePlanner):  # type: ignore[misc]
     def resolve_data(self, write_item: WriteItem) -> object:
         if write_item.type != WriteItemType.SHARD:
             return super().resolve_data(write_item)
-        whole = self.wholes[id(self.state_dict[write_item.index.fqn])]
+        tensor = self.wholes[id(self.state_dict[write_item.index.fqn])]
         chunk = write_item.tensor_data.chunk
-        if whole not in self._last:
+        if tensor not in self._last:
             self._last.clear()  # before the next one is read
-            self._last[whole] = whole.read()
-        index = tuple(slice(at, at + size) for at, size in zip(chunk.offsets, chunk.sizes, strict=True))
-        return self._last[whole][index].clone(memory_format=torch.contiguous_format)
+            self._last[tensor] = tensor.read()
+        index = tuple(slice(offset, offset + size) for offset, size in zip(chunk.offsets, chunk.sizes, strict=True))
+        return self._last[tensor][index].clone(memory_format=torch.contiguous_format)
 
     def lookup_object(self, index: MetadataIndex) -> object:
         """Torch stores a tuple as one object, also if it has tensors, as the ``betas`` of Adam may."""
-        return tree_map_only(torch.Tensor, lambda each: self.wholes[id(each)].read(), self.state_dict[index.fqn])
+        return tree_map_only(
+            torch.Tensor, lambda placeholder: self.wholes[id(placeholder)].read(), self.state_dict[index.fqn]
+        )
 
 
 def _chunk_shape(whole: WholeTensor) -> tuple[int, ...]:
     """Double or halve the rows of a shard, so that the borders fit other numbers of ranks too."""
-    rows, *rest = whole.shard
-    row_bytes = math.prod(rest) * whole.dtype.itemsize
+    rows, *other_dims = whole.shard
+    row_bytes = math.prod(other_dims) * whole.dtype.itemsize
     while rows * row_bytes < _LEAST_CHUNK_BYTES and rows < whole.shape[0]:
         rows *= 2
-    while rows * row_bytes >= 2 * _LEAST_CHUNK_BYTES and rows > -(-whole.shape[0] // _ROW_CHUNKS):
-        rows = -(-rows // 2)
-    return rows, *rest
+
+    min_rows = -(-whole.shape[0] // _ROW_CHUNKS)  # rounded up
+    while rows * row_bytes >= 2 * _LEAST_CHUNK_BYTES and rows > min_rows:
+        rows = (rows + 1) // 2
+    return rows, *other_dims
 
 
 def write_dcp(folder: Path, state: dict[str, object]) -> None:
@@ -91,27 +99,37 @@ def write_dcp(folder: Path, state: dict[str, object]) -> None:
     try:
         planner = _Planner(state)
     except ValueError as error:  # two paths give the same key
-        raise ConfigError(f"torch.distributed.checkpoint cannot hold this state: {error}") from error
+        raise ConfigError(f"torch.distributed.checkpoint cannot save this state: {error}") from error
+
     writer = FileSystemWriter(folder, per_thread_copy_ahead=0)  # to copy ahead would start CUDA
     writer.set_up_storage_writer(True)
-    (plan,), metadata = planner.create_global_plan([writer.prepare_local_plan(planner.create_local_plan())])
-    most_bytes = max([_LEAST_FILE_BYTES, *(whole.nbytes // 4 for whole in planner.wholes.values())])
-    files: list[list[WriteItem]] = [[]]
-    size = 0
-    for item in plan.items:
-        data = item.tensor_data
-        if data is None:
-            more = 0
-        else:
-            more = math.prod(data.chunk.sizes) * data.properties.dtype.itemsize
-        if files[-1] and size + more > most_bytes:
-            files.append([])
-            size = 0
-        files[-1].append(item)
-        size += more
-    plans = writer.prepare_global_plan([replace(plan, items=items) for items in files])
+    local_plan = writer.prepare_local_plan(planner.create_local_plan())
+    (plan,), metadata = planner.create_global_plan([local_plan])
+
+    largest_bytes = max((tensor.nbytes for tensor in planner.wholes.values()), default=0)
+    files = _split_into_files(plan.items, max(_LEAST_FILE_BYTES, largest_bytes // 4))
+    file_plans = writer.prepare_global_plan([replace(plan, items=items) for items in files])
     try:
-        results = [writer.write_data(each, planner).wait() for each in plans]
+        results = [writer.write_data(file_plan, planner).wait() for file_plan in file_plans]
     except RuntimeError as error:  # ``torch.save`` hides a full disk behind an error of its own
-        raise error.__context__ if isinstance(error.__context__, OSError) else error from None
+        if isinstance(error.__context__, OSError):
+            raise error.__context__ from None
+        raise error from None
     writer.finish(metadata, results)
+
+
+def _split_into_files(items: list[WriteItem], max_file_bytes: int) -> list[list[WriteItem]]:
+    """Group consecutive items into files. An item that exceeds the size limit gets a file of its own."""
+    files: list[list[WriteItem]] = [[]]
+    file_bytes = 0
+    for item in items:
+        data = item.tensor_data
+        item_bytes = 0
+        if data is not None:
+            item_bytes = math.prod(data.chunk.sizes) * data.properties.dtype.itemsize
+        if files[-1] and file_bytes + item_bytes > max_file_bytes:
+            files.append([])
+            file_bytes = 0
+        files[-1].append(item)
+        file_bytes += item_bytes
+    return files

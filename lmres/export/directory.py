@@ -35,7 +35,9 @@ class Directory:
         self._place = place_of(self.where)
         self._folders: dict[tuple[str, Key], Place] = {}
         if isinstance(self._place, Path) and not self._place.is_dir():
-            raise ConfigError(f"DIRECTORY: {self.where} is no folder; give the checkpoint.durable.directory of the run")
+            raise ConfigError(
+                f"DIRECTORY: {self.where} is not a directory; pass the checkpoint.durable.directory of the run"
+            )
 
     def steps(self) -> list[KeptStep]:
         storage = storage_of(self._place)
@@ -43,11 +45,12 @@ class Directory:
         try:
             for folders in _runs(storage, self._place):
                 storage.ahead(storage.list, folders)
-                read = _read_run(storage, folders)
-                for folder, step in read:
-                    run_id = step.run_id or next((other.run_id for _, other in read if other.run_id), None)
-                    steps.append(replace(step, run_id=run_id or folder.parent.name))
-                    self._folders[steps[-1].run_id, step.key] = folder
+                run_steps = _read_run(storage, folders)
+                known_run_id = next((step.run_id for _, step in run_steps if step.run_id), None)
+                for folder, step in run_steps:
+                    run_id = step.run_id or known_run_id or folder.parent.name
+                    steps.append(replace(step, run_id=run_id))
+                    self._folders[run_id, step.key] = folder
         except OSError as error:
             raise DurableError(f"{self.where} cannot be read: {error}") from error
         return steps
@@ -61,8 +64,15 @@ class Directory:
 
     def contains(self, path: Path) -> bool:
         """Return whether the path is in the folder of a step that was found, or in that of its run."""
-        local = (folder.resolve() for folder in self._folders.values() if isinstance(folder, Path))
-        return any(path.resolve().is_relative_to(f.parent if _RUN.fullmatch(f.parent.name) else f) for f in local)
+        for folder in self._folders.values():
+            if not isinstance(folder, Path):
+                continue
+            root = folder.resolve()
+            if _RUN.fullmatch(root.parent.name):
+                root = root.parent
+            if path.resolve().is_relative_to(root):
+                return True
+        return False
 
 
 def _entries(storage: Storage[Place], folder: Place) -> Sequence[Place]:
@@ -77,18 +87,24 @@ def _runs(storage: Storage[Place], place: Place) -> Iterator[list[Place]]:
     entries = _entries(storage, place)
     if layout.key_of(place) is not None or any(_MANIFEST.fullmatch(path.name) for path in entries):
         yield [place]
-    for run in (place, *(path for path in entries if _RUN.fullmatch(path.name))):
+    run_folders = [path for path in entries if _RUN.fullmatch(path.name)]
+    for run in (place, *run_folders):
         yield [path for path in _entries(storage, run) if layout.key_of(path) is not None]
 
 
 def _read_run(storage: Storage[Place], folders: Sequence[Place], run_id: str = "") -> list[tuple[Place, KeptStep]]:
     """Return the steps in these folders. If their parent is named after the run of one, other runs are foreign."""
-    read = [(folder, step) for folder in folders if (step := _read_step(storage, folder, run_id)) is not None]
-    runs = {step.run_id for _, step in read if step.run_id}
-    named = [run for run in runs if layout.run_folder("/", run).name == folders[0].parent.name]
-    if named and len(runs) > 1:
-        return _read_run(storage, folders, named[0])
-    return read
+    steps = []
+    for folder in folders:
+        step = _read_step(storage, folder, run_id)
+        if step is not None:
+            steps.append((folder, step))
+
+    run_ids = {step.run_id for _, step in steps if step.run_id}
+    matching_ids = [run for run in run_ids if layout.run_folder("/", run).name == folders[0].parent.name]
+    if matching_ids and len(run_ids) > 1:
+        return _read_run(storage, folders, matching_ids[0])
+    return steps
 
 
 def _read_step(storage: Storage[Place], folder: Place, run_id: str) -> KeptStep | None:
@@ -98,27 +114,30 @@ def _read_step(storage: Storage[Place], folder: Place, run_id: str) -> KeptStep 
     manifests = [path for path in entries if _MANIFEST.fullmatch(path.name)]
     drafted = {name.removeprefix(layout.DRAFT).rpartition(".")[0] for name in names if name.startswith(layout.DRAFT)}
     storage.ahead(lambda path: layout.open_manifest(storage, path), manifests)
+
     key = layout.key_of(folder)
     copies: list[Copy] = []
     damaged: list[Damage] = []
     for path in manifests:
         try:
-            its_run, copy, _ = layout.open_manifest(storage, path)
+            stored_run_id, copy, _ = layout.open_manifest(storage, path)
         except FileNotFoundError:
             continue
         except (RecordError, PermissionError) as error:
             if path.name not in drafted:  # else its writer has not finished
                 damaged.append(Damage.of(path, error))
             continue
-        run_id = run_id or its_run
+
+        run_id = run_id or stored_run_id
         key = key or copy.key
-        if (its_run, copy.key, layout.manifest_name(copy.rank)) != (run_id, key, path.name):
-            problem = f"belongs to rank {copy.rank} in {copy.key} of the run {its_run!r}"
+        if (stored_run_id, copy.key, layout.manifest_name(copy.rank)) != (run_id, key, path.name):
+            problem = f"belongs to rank {copy.rank} in {copy.key} of the run {stored_run_id!r}"
             damaged.append(Damage(file=str(path), problem=problem, kind="foreign"))
         elif damage := _damage_of(storage, layout.data_file(folder, copy), layout.data_bytes(copy)):
             damaged.append(damage)
         else:
             copies.append(layout.with_marks(copy, names))
+
     if key is None and damaged:
         raise DurableError(f"{damaged[0]}. {damaged[0].remedy}")
     if key is None or not entries:
@@ -129,7 +148,8 @@ def _read_step(storage: Storage[Place], folder: Place, run_id: str) -> KeptStep 
 
 def _damage_of(storage: Storage[Place], path: Place, wanted_bytes: int) -> Damage | None:
     try:
-        if (size := storage.size(path)) != wanted_bytes:
+        size = storage.size(path)
+        if size != wanted_bytes:
             return Damage(file=str(path), problem=f"has {size} bytes, but should have {wanted_bytes}")
         storage.check_readable(path)
     except (FileNotFoundError, PermissionError, RecordError) as error:

@@ -36,9 +36,13 @@ class RunningJob:
         with Observer(run) as observer:
             view = observer.read().view
         if view.is_over:
-            raise NoSuchRun(f"{self.where} is over ({run_state(view).reason}); for its files, give DIRECTORY")
+            raise NoSuchRun(f"{self.where} is over ({run_state(view).reason}); pass DIRECTORY to read its checkpoints")
         if not Checkpointing.of(run_policy(view.config)).enabled:
-            raise ConfigError(f"{self.where} keeps no state: it has no policy, or checkpoint or workers.resume is off")
+            raise ConfigError(
+                f"{self.where} takes no snapshots: it has no policy, or its policy disables checkpoint.enabled "
+                "or workers.resume"
+            )
+
         self._vaults = RunVaults.of(run, view)
         self._step = step
         self._hold: StepHold | None = None
@@ -50,25 +54,25 @@ class RunningJob:
     def steps(self) -> list[KeptStep]:
         with self._vaults.hold(self._step, in_memory=False) as hold:
             self._in_files = self._list_files(hold.directory)  # first, since that may be slow
-        found = dict(self._in_files)
+        steps = dict(self._in_files)
         for key, copies in self._list_memory().items():
-            if key in found and found[key].is_complete:
-                there = (replace(copy, has=()) for copy in copies)
-                found[key] = replace(found[key], copies=(*found[key].copies, *there))
+            if key in steps and steps[key].is_complete:
+                memory_copies = (replace(copy, has=()) for copy in copies)
+                steps[key] = replace(steps[key], copies=(*steps[key].copies, *memory_copies))
             else:
                 self._in_files.pop(key, None)
-                found[key] = KeptStep(run_id=self._vaults.name, key=key, copies=tuple(copies))
-        return list(found.values())
+                steps[key] = KeptStep(run_id=self._vaults.name, key=key, copies=tuple(copies))
+        return list(steps.values())
 
     @contextmanager
     def source(self, step: KeptStep) -> Iterator[StepSource]:
         vaults = self._vaults
-        in_files = self._in_files.get(step.key)
+        checkpoint = self._in_files.get(step.key)
         with ExitStack() as stack:
-            if self._files is not None and in_files is not None:
+            if self._files is not None and checkpoint is not None:
                 self.close()
                 hold = stack.enter_context(vaults.hold(step.key.step, in_memory=False))
-                source: StepSource = stack.enter_context(self._files.source(in_files))
+                source: StepSource = stack.enter_context(self._files.source(checkpoint))
             else:
                 if self._hold and self._hold.key == step.key:
                     hold = self._hold
@@ -78,11 +82,14 @@ class RunningJob:
                 source = stack.enter_context(
                     VaultSource(vaults.peers, vaults.name, step.key, secret=vaults.secret, likely=vaults.home_of)
                 )
+
             try:
                 yield source
             except LmresError as error:
-                if why := hold.why_lost():
-                    raise VaultAway(f"step {step.key.step} went while it was read; try again. Cause: {why}") from error
+                if reason := hold.why_lost():
+                    raise VaultAway(
+                        f"step {step.key.step} became unavailable while it was being read; try again. Cause: {reason}"
+                    ) from error
                 raise
 
     def name_of(self, step: KeptStep, copy: Copy, part: str) -> str:
@@ -102,31 +109,41 @@ class RunningJob:
     def _hold_in_memory(self, step: int | None) -> StepHold:
         hold = self._vaults.hold(step)
         self.close()
-        self._hold, self._held_since_s = hold, time.monotonic()
+        self._hold = hold
+        self._held_since_s = time.monotonic()
         return hold
 
     def _release(self, step: int) -> None:
         self.close()
         self.notes.append(
             f"step {step} was held in the job's memory for {time.monotonic() - self._held_since_s:.1f} s;"
-            " the training went on, but may have skipped its captures meanwhile"
+            " training continued, but may have skipped snapshots during that time"
         )
 
     def _list_memory(self) -> dict[Key, list[Copy]]:
         """Return one snapshot of each rank, for each key that the group keeps."""
         vaults = self._vaults
-        held = self._hold_in_memory(self._step).key
-        answers = ask_vaults(vaults.peers, None, run_id=vaults.name, secret=vaults.secret)
-        self.notes += [answer.problem for answer in answers if answer.problem][:1]
-        kept = set(next((answer.kept for answer in answers if answer.peer.node_id == vaults.nodes[0]), ()))
-        copies = sorted((copy for answer in answers for copy in answer.copies), key=lambda copy: len(copy.has))
-        found: dict[Key, dict[int, Copy]] = {}
+        held_key = self._hold_in_memory(self._step).key
+        responses = ask_vaults(vaults.peers, None, run_id=vaults.name, secret=vaults.secret)
+        problems = [response.problem for response in responses if response.problem]
+        if problems:
+            self.notes.append(problems[0])
+
+        coordinator_keys = (response.kept for response in responses if response.peer.node_id == vaults.nodes[0])
+        kept_keys = set(next(coordinator_keys, ()))
+        copies = sorted((copy for response in responses for copy in response.copies), key=lambda copy: len(copy.has))
+        copies_by_key: dict[Key, dict[int, Copy]] = {}
         for copy in copies:
-            if copy.key == held or copy.key in kept:
-                found.setdefault(copy.key, {})[copy.rank] = copy
-        steps = {key: [by_rank[rank] for rank in sorted(by_rank)] for key, by_rank in found.items()}
+            if copy.key == held_key or copy.key in kept_keys:
+                copies_by_key.setdefault(copy.key, {})[copy.rank] = copy
+
+        steps = {key: [by_rank[rank] for rank in sorted(by_rank)] for key, by_rank in copies_by_key.items()}
         # Another key may have been replaced by a newer one between the answers of two vaults.
-        return {key: each for key, each in steps.items() if key == held or len(each) >= each[0].world_size}
+        return {
+            key: snapshots
+            for key, snapshots in steps.items()
+            if key == held_key or len(snapshots) >= snapshots[0].world_size
+        }
 
     def _list_files(self, directory: str | None) -> dict[Key, KeptStep]:
         if directory is None:
@@ -139,5 +156,5 @@ class RunningJob:
             self._files = Directory(str(folder))
             return {step.key: step for step in self._files.steps() if step.run_id == self._vaults.name}
         except LmresError as error:
-            self.notes.append(f"the job's files are not shown: {error}")
+            self.notes.append(f"failed to list the job's checkpoints, so only memory was searched: {error}")
             return {}

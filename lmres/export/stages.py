@@ -81,12 +81,14 @@ class Stages:
         ranks = list(self.stored.ranks)
         if only_rank is not None and only_rank not in ranks:
             raise ConfigError(f"--rank: found {only_rank}, but the step has the ranks 0 to {len(ranks) - 1}")
+
         by_names: dict[Hashable, list[int]] = {}
         with self.stored.checked():
             for rank in sorted(ranks, key=lambda rank: rank != only_rank):
                 roots = self.stored.header(rank).meta["roots"]
                 names = tuple(tuple(map(tuple, root["parameters"])) for root in roots)
                 by_names.setdefault(names, []).append(rank)
+
         stages = [Stage(ranks=ranks, meta=self.stored.header(ranks[0]).meta) for ranks in by_names.values()]
         self.all = stages if only_rank is None else stages[:1]
         self.has_others = len(stages) > len(self.all)
@@ -95,22 +97,23 @@ class Stages:
         self, held: tuple[StageItem, ...], name: str, *, is_compared: bool = True, shape: Sequence[int] | None = None
     ) -> WholeTensor:
         """``name``: for messages. ``shape``: if the tensor repeats what is stored."""
-        entry = self.stored.header(held[0].stage.ranks[0]).entries[held[0].item]
+        stage, item = held[0]
+        entry = self.stored.header(stage.ranks[0]).entries[item]
         size = entry.whole_shape if shape is None else tuple(shape)
         if size == entry.whole_shape and all(entry.shape):
             shard = entry.shape
         else:
             shard = size
-        made = WholeTensor(
+        tensor = WholeTensor(
             name=name, dtype=entry.dtype, shape=size, shard=shard, held=held, is_compared=is_compared, reader=self._read
         )
-        return self._wholes.setdefault((held, size), made)
+        return self._wholes.setdefault((held, size), tensor)
 
     def same(self, wholes: Sequence[WholeTensor]) -> WholeTensor:
         """Return one tensor for several that have the same name."""
-        held = tuple(dict.fromkeys(each for whole in wholes for each in whole.held))
+        items = tuple(dict.fromkeys(item for tensor in wholes for item in tensor.held))
         first = wholes[0]
-        return self.whole(held, first.name, is_compared=first.is_compared, shape=first.shape)
+        return self.whole(items, first.name, is_compared=first.is_compared, shape=first.shape)
 
     def decode(self, stage: Stage, encoded: object, name: str, *, is_compared: bool = True) -> Any:
         """Return a captured value, with a ``WholeTensor`` for each of its tensors."""
@@ -128,30 +131,38 @@ class Stages:
             raise ConfigError(f"{whole.name} cannot be exported: {error}") from error
 
     def _compare(self, whole: WholeTensor) -> None:
-        first: tuple[int, StoredItem] | None = None
-        places: dict[Hashable, dict[Hashable, tuple[int, str]]] = {}
+        first_entry: StoredItem | None = None
+        replicas_by_coordinate: dict[Hashable, dict[Hashable, tuple[int, str]]] = {}
         for stage, item in whole.held:
             for rank in stage.ranks:
                 entry = self.stored.header(rank).entries.get(item)
-                if self._only_rank not in (None, rank) and (entry is None or entry.spec is None):
+                is_shard = entry is not None and entry.spec is not None
+                if self._only_rank not in (None, rank) and not is_shard:
                     continue
-                if entry is None or (first is not None and entry.layout != first[1].layout):
+                if entry is None or (first_entry is not None and entry.layout != first_entry.layout):
                     raise _differs(whole, whole.held[0].stage.ranks[0], rank)
-                first = first or (rank, entry)
+                if first_entry is None:
+                    first_entry = entry
+
                 # Along a replicated dimension of one mesh, DTensor itself promises the same values.
-                place = places.setdefault(tuple(entry.spec["coordinate"]) if entry.spec else None, {})
-                place.setdefault((self.stored.source.copy(rank).part(entry.part), entry.offset), (rank, item))
-        for place in places.values():
-            (rank, item), *others = place.values()
-            digest = self.stored.digest(rank, item) if others else ""
-            for other, its_item in others:
-                if self.stored.digest(other, its_item) != digest:
-                    raise _differs(whole, rank, other)
+                coordinate = tuple(entry.spec["coordinate"]) if entry.spec else None
+                replicas = replicas_by_coordinate.setdefault(coordinate, {})
+                part = self.stored.source.copy(rank).part(entry.part)
+                replicas.setdefault((part, entry.offset), (rank, item))
+
+        for replicas in replicas_by_coordinate.values():
+            (rank, item), *others = replicas.values()
+            if not others:
+                continue
+            digest = self.stored.digest(rank, item)
+            for other_rank, other_item in others:
+                if self.stored.digest(other_rank, other_item) != digest:
+                    raise _differs(whole, rank, other_rank)
 
 
 def _differs(whole: WholeTensor, rank: int, other: int) -> ConfigError:
     return ConfigError(
-        f"{whole.name} differs between rank {rank} and rank {other}, and nothing says how the two belong together. So"
-        " it is with Megatron's parallelism, ZeRO, and stages of a pipeline that use the same names: export these with"
-        " the framework's own tools. If the ranks hold different whole models, choose one with --rank"
+        f"{whole.name} differs between rank {rank} and rank {other}, and there is no sharding metadata to merge them."
+        " This happens with Megatron's parallelism, ZeRO, and pipeline stages that use the same names: export these"
+        " with the framework's own tools. If each rank holds a different complete model, choose one with --rank"
     )

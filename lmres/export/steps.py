@@ -43,9 +43,12 @@ class KeptStep:
     @property
     def missing(self) -> list[int]:
         """The ranks of which a part is nowhere."""
-        held = {part for copy in self.copies for part in copy.held()}
-        whole = {c.rank for c in self.copies if all(part in held or not part.length for _, part in c.parts())}
-        return [rank for rank in range(self.ranks) if rank not in whole]
+        stored_parts = {part for copy in self.copies for part in copy.held()}
+        complete_ranks = set()
+        for copy in self.copies:
+            if all(part in stored_parts or not part.length for _, part in copy.parts()):
+                complete_ranks.add(copy.rank)
+        return [rank for rank in range(self.ranks) if rank not in complete_ranks]
 
     @property
     def is_complete(self) -> bool:
@@ -63,10 +66,10 @@ class KeptStep:
         if self.damaged:
             return str(self.damaged[0])
         if self.ranks:
-            lack = f"the state of rank {first_few(self.missing)} is missing"
+            reason = f"the state of rank {first_few(self.missing)} is missing"
         else:
-            lack = "no rank has written it"
-        return f"{lack} in {self.folder}" if self.folder else lack
+            reason = "no rank has written it"
+        return f"{reason} in {self.folder}" if self.folder else reason
 
 
 class Checkpoints(Protocol):
@@ -90,11 +93,13 @@ def in_order(steps: Iterable[KeptStep]) -> list[KeptStep]:
     runs: dict[str, dict[Key, KeptStep]] = {}
     for step in steps:
         runs.setdefault(step.run_id, {})[step.key] = step
+
     ordered = []
     for _, by_key in sorted(runs.items()):
         keys = newest_first(copy for step in by_key.values() for copy in step.copies)
         for key in sorted(by_key.keys() - set(keys)):  # without a snapshot, its history is not known
-            keys.insert(next((at for at, other in enumerate(keys) if other < key), len(keys)), key)
+            position = next((index for index, other in enumerate(keys) if other < key), len(keys))
+            keys.insert(position, key)
         ordered += [by_key[key] for key in keys]
     return ordered
 
@@ -102,31 +107,32 @@ def in_order(steps: Iterable[KeptStep]) -> list[KeptStep]:
 def select(steps: Sequence[KeptStep], *, where: str, run_id: str | None, number: int | None) -> list[KeptStep]:
     """Return in order the steps of this run or its replicas, with this number. Raises ConfigError if one that was
     asked for is not there."""
-    found = in_order(steps)
+    selected = in_order(steps)
     if run_id is not None:
-        runs = sorted({step.run_id for step in found})
+        runs = sorted({step.run_id for step in selected})
         if run_id in runs:
-            wanted = [run_id]
+            selected_runs = [run_id]
         else:
-            wanted = [run for run in runs if _job_of(run) == run_id]
-        if not wanted:
+            selected_runs = [run for run in runs if _job_of(run) == run_id]
+        if not selected_runs:
             raise ConfigError(f"{where} has no run {run_id!r}; its runs: {first_few(map(repr, runs))}")
-        found = [step for step in found if step.run_id in wanted]
+        selected = [step for step in selected if step.run_id in selected_runs]
+
     if number is not None:
-        numbers = sorted({step.key.step for step in found}, reverse=True)
+        numbers = sorted({step.key.step for step in selected}, reverse=True)
         if number not in numbers:
             raise ConfigError(f"{where} has no step {number}; its steps: {first_few(numbers)}")
-        found = [step for step in found if step.key.step == number]
-    return found
+        selected = [step for step in selected if step.key.step == number]
+    return selected
 
 
 def defaults(steps: Sequence[KeptStep]) -> list[KeptStep]:
     """Return for each run the step from which a new job would continue. ``steps`` are in order."""
-    first: dict[str, KeptStep] = {}
+    step_by_run: dict[str, KeptStep] = {}
     for step in steps:
         if step.is_complete and step.is_finite:
-            first.setdefault(step.run_id, step)
-    return list(first.values())
+            step_by_run.setdefault(step.run_id, step)
+    return list(step_by_run.values())
 
 
 def choose(steps: Sequence[KeptStep], *, where: str, is_named: bool) -> tuple[KeptStep, list[str]]:
@@ -135,29 +141,35 @@ def choose(steps: Sequence[KeptStep], *, where: str, is_named: bool) -> tuple[Ke
     ``is_named``: the user has selected these runs by one id.
     """
     runs = sorted({step.run_id for step in steps})
-    several = f"{where} has several runs: {first_few(map(repr, runs))}; choose one with --rdzv-id"
+    ambiguity = f"{where} has several runs: {first_few(map(repr, runs))}; choose one with --rdzv-id"
     if len(set(map(_job_of, runs))) > 1:
-        raise ConfigError(several)
+        raise ConfigError(ambiguity)
+
     usable = defaults(steps)
     if not usable and len({step.key.step for step in steps}) == 1:  # it was asked for, perhaps to find its NaN
         usable = [step for step in steps if step.is_complete][:1]
     if not usable:
-        why = f" (step {steps[0].key.step}: {_unfit(steps[0])})" if steps else ""
-        raise ConfigError(f"{where} has no complete step to export{why}")
+        detail = f" (step {steps[0].key.step}: {_unfit(steps[0])})" if steps else ""
+        raise ConfigError(f"{where} has no complete step to export{detail}")
+
     chosen = max(usable, key=lambda step: step.key.step)
     if len(runs) > 1 and not is_named and not _are_replicas(steps, chosen.run_id):
-        raise ConfigError(
-            f"{several}, or give --rdzv-id {shlex.quote(_job_of(runs[0]))} if they are replicas of one job"
-        )
-    before = [step for step in steps[: steps.index(chosen)] if step.run_id == chosen.run_id]
-    notes = [
-        f"step {step.key.step} is skipped: {_unfit(step)}" + (f". {step.damaged[0].remedy}" if step.damaged else "")
-        for step in before[:_MAX_SHOWN]
-    ]
+        job_id = shlex.quote(_job_of(runs[0]))
+        raise ConfigError(f"{ambiguity}, or pass --rdzv-id {job_id} if they are replicas of one job")
+
+    skipped = [step for step in steps[: steps.index(chosen)] if step.run_id == chosen.run_id]
+    notes = []
+    for step in skipped[:_MAX_SHOWN]:
+        note = f"step {step.key.step} is skipped: {_unfit(step)}"
+        if step.damaged:
+            note += f". {step.damaged[0].remedy}"
+        notes.append(note)
     if not chosen.is_finite:
         notes.append(f"step {chosen.key.step} has values that are not finite")
     if len(runs) > 1:
-        notes.append(f"the runs {first_few(runs)} count as replicas of one job; --rdzv-id chooses another one")
+        notes.append(
+            f"treating the runs {first_few(runs)} as replicas of one job; use --rdzv-id to export a specific one"
+        )
     return chosen, notes
 
 
@@ -170,10 +182,10 @@ def _are_replicas(steps: Sequence[KeptStep], run_id: str) -> bool:
     def content(step: KeptStep) -> tuple[int, frozenset[tuple[int, StatePart]]]:
         return step.key.step, frozenset((copy.rank, copy.shared) for copy in step.copies if copy.shared.length)
 
-    own = {content(step) for step in steps if step.run_id == run_id}
+    run_contents = {content(step) for step in steps if step.run_id == run_id}
     newest = [content(step) for step in defaults(steps)]
-    is_each_usable = len(newest) == len({step.run_id for step in steps})
-    return is_each_usable and all(parts and (number, parts) in own for number, parts in newest)
+    all_usable = len(newest) == len({step.run_id for step in steps})
+    return all_usable and all(parts and (number, parts) in run_contents for number, parts in newest)
 
 
 def _unfit(step: KeptStep) -> str:
@@ -181,8 +193,8 @@ def _unfit(step: KeptStep) -> str:
 
 
 def _job_of(run_id: str) -> str:
-    found = _REPLICA.fullmatch(run_id)
-    return found[1] if found else run_id
+    match = _REPLICA.fullmatch(run_id)
+    return match[1] if match else run_id
 
 
 def verify(checkpoints: Checkpoints, step: KeptStep) -> list[Damage]:
@@ -191,30 +203,36 @@ def verify(checkpoints: Checkpoints, step: KeptStep) -> list[Damage]:
     A step that is not complete is read as far as it is there. Raises VaultError if a bucket or a vault fails, since
     that is no damage.
     """
-    found = {damage.file: damage for damage in step.damaged}
+    damage_by_file = {damage.file: damage for damage in step.damaged}
     with checkpoints.source(step) as source:
         for copy in step.copies:
             for part in copy.has:
                 name = checkpoints.name_of(step, copy, part)
-                if name not in found and (damage := _damage(source, copy, part, name)):
-                    found[name] = damage
-    return sorted(found.values(), key=lambda damage: damage.file)
+                if name in damage_by_file:
+                    continue
+                if damage := _damage(source, copy, part, name):
+                    damage_by_file[name] = damage
+    return sorted(damage_by_file.values(), key=lambda damage: damage.file)
 
 
 def _damage(source: StepSource, copy: Copy, part: str, name: str) -> Damage | None:
-    wanted = copy.part(part)
-    state = xxhash.xxh3_128()
-    buffer = memoryview(bytearray(min(wanted.length, _READ_BYTES)))
+    expected = copy.part(part)
+    hasher = xxhash.xxh3_128()
+    buffer = memoryview(bytearray(min(expected.length, _READ_BYTES)))
     try:
-        for offset in range(0, wanted.length, _READ_BYTES):
-            piece = buffer[: wanted.length - offset]
-            source.read(copy.rank, part, offset, piece)
-            state.update(piece)
+        for offset in range(0, expected.length, _READ_BYTES):
+            chunk = buffer[: expected.length - offset]
+            source.read(copy.rank, part, offset, chunk)
+            hasher.update(chunk)
     except VaultError as error:
         if is_outage(error) or isinstance(error, TransferError):
             raise
         return Damage.of(name, error.__cause__ or error, copy.step)
-    if state.hexdigest() != wanted.digest:
-        problem = f"has changed: its {part} part has the digest {state.hexdigest()}, but should have {wanted.digest}"
+
+    digest = hasher.hexdigest()
+    if digest != expected.digest:
+        problem = (
+            f"has changed since it was written: its {part} part has the digest {digest}, expected {expected.digest}"
+        )
         return Damage(file=name, problem=problem, step=copy.step)
     return None

@@ -25,24 +25,31 @@ class ExportTarget:
 
     def __init__(self, path: Path, form: str, *, overwrite: bool) -> None:
         """Raises ConfigError if the export would replace something, or cannot be there."""
-        advice = f"give a folder, or a name that ends in {_SUFFIX}"
+        advice = f"pass a folder, or a file name that ends in {_SUFFIX}"
         if path.suffix in _OF_TORCH_SAVE and not path.is_dir():
-            raise ConfigError(f"--to {path}: an export is no file for torch.load; {advice}")
+            raise ConfigError(f"--to {path}: exporting a file for torch.load is not supported; {advice}")
+
         is_file = path.suffix == _SUFFIX and not path.is_dir()
         self.path = path
         self.is_dcp = form == "dcp"
         self.overwrite = overwrite
         if is_file and self.is_dcp:
-            raise ConfigError(f"--to {path}: the format dcp is a folder; give a name that does not end in {_SUFFIX}")
-        self.folder = path.parent if is_file else path
-        self.main = path.name if is_file else _DCP_INDEX if self.is_dcp else WEIGHTS
+            raise ConfigError(f"--to {path}: --format dcp writes a folder; pass a name that does not end in {_SUFFIX}")
+        if is_file:
+            self.folder = path.parent
+            self.main = path.name
+        else:
+            self.folder = path
+            self.main = _DCP_INDEX if self.is_dcp else WEIGHTS
+
         if not self._existing().is_dir():
             raise ConfigError(f"--to {path}: {self._existing()} is a file; {advice}")
         self._check_free()
 
     def keeps(self, name: str) -> bool:
         """Return whether a file beside the weights is the user's, and stays."""
-        return os.path.lexists(self.folder / name) and not (self.overwrite and self.path == self.folder)
+        may_replace = self.overwrite and self.path == self.folder
+        return os.path.lexists(self.folder / name) and not may_replace
 
     @contextlib.contextmanager
     def staged(self) -> Iterator[Path]:
@@ -63,10 +70,10 @@ class ExportTarget:
 
     def _check_free(self) -> None:
         if (self.folder / self.main).is_dir():
-            raise ConfigError(f"{self.folder / self.main} is a folder: give another --to")
-        taken = [path for path in (self.folder / self.main, *self._outdated()) if os.path.lexists(path)]
-        if taken and not self.overwrite:
-            raise ConfigError(f"{taken[0]} exists: give another --to, or --overwrite to replace it")
+            raise ConfigError(f"{self.folder / self.main} is a folder: pass a different --to")
+        conflicts = [path for path in (self.folder / self.main, *self._outdated()) if os.path.lexists(path)]
+        if conflicts and not self.overwrite:
+            raise ConfigError(f"{conflicts[0]} exists: pass a different --to, or --overwrite to replace it")
 
     def _outdated(self) -> list[Path]:
         """Return the files of an earlier checkpoint in this format that must not be mixed with the new ones."""
@@ -83,6 +90,7 @@ class ExportTarget:
                 staging.rename(self.folder)
                 return
             self.folder.mkdir(exist_ok=True)
+
         for path in self._outdated():
             path.unlink(missing_ok=True)
         for path in sorted(staging.iterdir(), key=lambda path: path.name == self.main):

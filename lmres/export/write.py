@@ -41,10 +41,16 @@ def export(
     stages = Stages(source, only_rank=rank)
     with stages.stored.checked():  # a damaged header must not be reported as a layout that cannot be exported
         model = choose_model(stages, model_name, submodule)
-        optimizer, notes = optimizer_of(stages, model) if target.is_dcp else (None, _left_out(stages))
+        if target.is_dcp:
+            optimizer, notes = optimizer_of(stages, model)
+        else:
+            optimizer = None
+            notes = _left_out(stages)
+
     state: dict[str, object] = {"model": dict(model.tensors)}
     if optimizer is not None:
         state["optimizer"] = optimizer
+
     with target.staged() as folder:
         with stages.stored.checked():
             if target.is_dcp:
@@ -55,13 +61,15 @@ def export(
                 _write_safetensors(folder / target.main, model.tensors, {"step": str(source.key.step)})
                 notes += _write_side_files(folder, target, model)
         stages.stored.finish()
-    wholes = [leaf for leaf in tree_leaves(state) if isinstance(leaf, WholeTensor)]
-    wholes = wholes if target.is_dcp else list(dict.fromkeys(wholes))
+
+    tensors = [leaf for leaf in tree_leaves(state) if isinstance(leaf, WholeTensor)]
+    if not target.is_dcp:
+        tensors = list(dict.fromkeys(tensors))
     return Exported(
         model=f"model {model}",
         has_optimizer=optimizer is not None,
-        tensors=len(wholes),
-        bytes=sum(whole.nbytes for whole in wholes),
+        tensors=len(tensors),
+        bytes=sum(tensor.nbytes for tensor in tensors),
         notes=[*model.notes, *notes],
     )
 
@@ -72,8 +80,8 @@ def _left_out(stages: Stages) -> list[str]:
         outside = stage.trained - stage.in_models
         if outside:
             return [
-                f"an optimizer steps {counted(len(outside), 'tensor that is', 'tensors that are')} in no model,"
-                " such as a copy in higher precision; such tensors are left out"
+                f"an optimizer updates {counted(len(outside), 'tensor that is', 'tensors that are')} in no model,"
+                " such as master weights in higher precision; such tensors are not exported"
             ]
     return []
 
@@ -82,15 +90,18 @@ def _write_side_files(folder: Path, target: ExportTarget, model: Model) -> list[
     """Write what a framework needs beside the weights, and return notes."""
     files = model.files.get("", {})
     if not files and model.files:
-        parts = first_few(prefix.removesuffix(".") for prefix in model.files)
-        return [f"for from_pretrained, export a part with its configuration: --submodule with one of {parts}"]
+        submodules = first_few(prefix.removesuffix(".") for prefix in model.files)
+        return [
+            f"for from_pretrained, export a submodule with its configuration: pass --submodule with one of {submodules}"
+        ]
     if files and target.main != WEIGHTS:  # what loads the weights would not find them
-        return [f"{first_few(files)} come along only if --to is a folder, or a file named {WEIGHTS}"]
-    kept = [name for name in files if target.keeps(name)]
+        return [f"to also export {first_few(files)}, set --to to a folder, or to a file named {WEIGHTS}"]
+
+    preserved = [name for name in files if target.keeps(name)]
     for name, text in files.items():
-        if name not in kept:
+        if name not in preserved:
             (folder / Path(name).name).write_text(text, encoding="utf-8")  # a snapshot must not name another folder
-    return [f"{target.folder / name} exists and stays as it is" for name in kept]
+    return [f"{target.folder / name} exists and was not overwritten" for name in preserved]
 
 
 def _write_safetensors(path: Path, tensors: Mapping[str, WholeTensor], metadata: Mapping[str, str]) -> None:
@@ -100,24 +111,26 @@ def _write_safetensors(path: Path, tensors: Mapping[str, WholeTensor], metadata:
     the tensors without gaps. Names cannot share bytes. So a tied tensor is stored under its first name, and the
     metadata maps its other names to that one. ``safetensors.torch.load_model`` and Transformers tie them again.
     """
-    first = {whole: name for name, whole in reversed(list(tensors.items()))}
-    tied = {name: first[whole] for name, whole in tensors.items() if name != first[whole]}
+    first_names = {lazy: name for name, lazy in reversed(list(tensors.items()))}
+    tied = {name: first_names[lazy] for name, lazy in tensors.items() if name != first_names[lazy]}
     header: dict[str, object] = {"__metadata__": {**tied, "format": "pt", **metadata}}
-    stored = sorted(dict.fromkeys(tensors.values()), key=lambda whole: -whole.dtype.itemsize)  # this aligns each one
-    end = 0
-    for whole in stored:
-        name = first[whole]
-        if NAMES[whole.dtype] not in _CODES:
-            raise ConfigError(f"'{name}' has the type {whole.dtype}, which safetensors lacks: use --format dcp")
-        span = [end, end + whole.nbytes]
-        header[name] = {"dtype": _CODES[NAMES[whole.dtype]], "shape": list(whole.shape), "data_offsets": span}
-        end += whole.nbytes
-    text = json.dumps(header, separators=(",", ":")).encode()
-    text += b" " * (-len(text) % 8)
+    stored = sorted(dict.fromkeys(tensors.values()), key=lambda lazy: -lazy.dtype.itemsize)  # this aligns each one
+
+    offset = 0
+    for lazy in stored:
+        name = first_names[lazy]
+        if NAMES[lazy.dtype] not in _CODES:
+            raise ConfigError(f"'{name}' has dtype {lazy.dtype}, which safetensors does not support: use --format dcp")
+        span = [offset, offset + lazy.nbytes]
+        header[name] = {"dtype": _CODES[NAMES[lazy.dtype]], "shape": list(lazy.shape), "data_offsets": span}
+        offset += lazy.nbytes
+
+    header_bytes = json.dumps(header, separators=(",", ":")).encode()
+    header_bytes += b" " * (-len(header_bytes) % 8)
     with path.open("xb") as file:
-        file.write(len(text).to_bytes(8, "little") + text)
-        for whole in stored:
-            tensor = whole.read()
+        file.write(len(header_bytes).to_bytes(8, "little") + header_bytes)
+        for lazy in stored:
+            tensor = lazy.read()
             file.write(borrowed(tensor))
             del tensor  # before the next one is read
         file.flush()
