@@ -110,7 +110,7 @@ def build(
     """
     builtin.register()
 
-    def stepped(step: int) -> None:
+    def after_step(step: int) -> None:
         patches.end_set_up()
         on_step(step)
         if on_aside is not None and restored is not None:
@@ -118,49 +118,70 @@ def build(
 
     engine = ProgramEngine(
         resume_step=settings.resume_step if restored is not None else 0,
-        on_step=stepped,
+        on_step=after_step,
         on_problem=report.off,
         limit=Limits(LIMIT_S, lambda: PAUSE_ROUNDS * vault.round_s),
         skipped=settings.skipped,
     )
-    for ours in (ProgramEngine.forward, ProgramEngine.attempted, ProgramEngine.before_step):
-        untraced(ours.__code__, all_below=True)
-    forwards = ForwardPatch(engine)
+    for method in (ProgramEngine.forward, ProgramEngine.attempted, ProgramEngine.before_step):
+        untraced(method.__code__, all_below=True)
+    forward_patch = ForwardPatch(engine)
     patch_steps(engine)
     tensorboard.install(engine)
     Trackers(engine)
+
     contents = ProgramContents(engine, Passes(engine), rng.pack(rng.get_rng()))
     tracks_inputs = settings.check_identity and (ranks.own() == 0 or settings.is_of_replica)
     on_load = contents.inputs.note_load if tracks_inputs else None
-    saves = OwnCheckpoints(engine, report, settings.job_began_s, on_load=on_load)
+    user_checkpoints = OwnCheckpoints(engine, report, settings.job_began_s, on_load=on_load)
     hashes = StepHashes(vault.step_hashes)
     if tracks_inputs:
         contents.inputs.watch()
-    proof = ResumeProof(engine, hashes, settings, report, on_failure)
+    verifier = ResumeProof(engine, hashes, settings, report, on_failure)
+
     session = agent_link.current()
     signals = session.signals if session else None
     handlers = HandlerChanges(engine, contents, signals)
     checkpointer = Checkpointer(
-        engine, settings, vault, report, contents, saves, hashes, proof, handlers, before_bad_end=before_bad_end
+        engine,
+        settings,
+        vault,
+        report,
+        contents,
+        user_checkpoints,
+        hashes,
+        verifier,
+        handlers,
+        before_bad_end=before_bad_end,
     )
     engine.protect_with(checkpointer)
     if signals is not None:
         signals.register_program(handlers)
-    end = TrainingEnd(engine, checkpointer, contents, report, signals, handlers)
-    engine.end_with(end)
-    attachment = Attachment(engine, checkpointer, contents, saves, hashes, proof, end)
+    training_end = TrainingEnd(engine, checkpointer, contents, report, signals, handlers)
+    engine.end_with(training_end)
+
+    attachment = Attachment(engine, checkpointer, contents, user_checkpoints, hashes, verifier, training_end)
     if restored is not None:
         attachment.resumer = Resumer(
-            *(engine, contents, saves, proof, hashes, settings, restored, report),
+            engine,
+            contents,
+            user_checkpoints,
+            verifier,
+            hashes,
+            settings,
+            restored,
+            report,
             on_arrival=checkpointer.reserve_like,
             fail=on_failure,
         )
         engine.lead_with(attachment.resumer)
+
     for framework in builtin.FRAMEWORKS:
-        framework.install(engine, forwards)
+        framework.install(engine, forward_patch)
     if settings.adapter is not None:
-        builtin.add_own(settings.adapter, engine, forwards)
-    atexit.register(end.at_exit)  # runs after the next one
+        builtin.add_own(settings.adapter, engine, forward_patch)
+
+    atexit.register(training_end.at_exit)  # runs after the next one
     atexit.register(engine.ended)
     os.register_at_fork(after_in_child=attachment.leave_child)
     return attachment

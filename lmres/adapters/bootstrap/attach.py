@@ -41,34 +41,48 @@ def attach_worker(numbers: str | None) -> None:
 def attach(numbers: str | None) -> None:
     """Connect to the agent, and install the rest when torch is imported. Raises as ``connect`` does."""
     pid = os.getpid()
-    given = os.environ.pop(ATTACH_VARIABLE, None)
-    own = _connect(numbers) if numbers is not None else None
-    if own is not None:
-        put_first(own.import_order)
-    is_of_multiprocessing = any(argument.startswith("from multiprocessing.") for argument in sys.orig_argv)
-    if (own is None and names.LINK_VARIABLE not in os.environ) or is_of_multiprocessing:  # as a data loader's worker is
-        return
-    # The program may change its environment before it imports torch.
-    link, state, watch, replica = map(os.environ.get, _OF_AGENT)
+    initial_override = os.environ.pop(ATTACH_VARIABLE, None)
+    worker_session = _connect(numbers) if numbers is not None else None
+    if worker_session is not None:
+        put_first(worker_session.import_order)
 
-    def with_torch(_: ModuleType) -> None:
+    is_multiprocessing_child = any(argument.startswith("from multiprocessing.") for argument in sys.orig_argv)
+    if is_multiprocessing_child:  # as a data loader's worker is
+        return
+    if worker_session is None and names.LINK_VARIABLE not in os.environ:
+        return
+
+    # The program may change its environment before it imports torch.
+    agent_address, checkpoint_config, watch_config, replica_config = map(os.environ.get, _OF_AGENT)
+
+    def on_torch_import(_torch: ModuleType) -> None:
         """Install the rest before the program's code runs."""
-        if os.getpid() != pid or not _may_train(os.environ.pop(ATTACH_VARIABLE, given), is_worker=own is not None):
+        if os.getpid() != pid:
             return
-        if launcher := names.launcher_in(sys.orig_argv)[0]:
-            say(f"lmres: the training runs without protection: a worker has started {launcher}, a second launcher")
-        session = own
+        override = os.environ.pop(ATTACH_VARIABLE, initial_override)
+        if not _may_train(override, is_worker=worker_session is not None):
+            return
+
+        launcher, _ = names.launcher_in(sys.orig_argv)
+        if launcher:
+            say(
+                f"lmres: the training runs without protection: a worker started {launcher}, a second launcher."
+                " Start the training script without it"
+            )
+
+        session = worker_session
         try:
-            session = _claim(link, own) if link is not None else own
+            if agent_address is not None:
+                session = _claim(agent_address, worker_session)
             _hide(os.environ)
             if session is not None:
                 from lmres.adapters.bootstrap.install import install
 
-                install(session, state, watch, replica)
+                install(session, checkpoint_config, watch_config, replica_config)
         except Exception as error:
-            _report_failure(error, session, is_replica=replica is not None)
+            _report_failure(error, session, is_replica=replica_config is not None)
 
-    when_imported("torch", with_torch, "the program runs without protection")
+    when_imported("torch", on_torch_import, "the program runs without protection")
 
 
 def _connect(numbers: str, *, may_be_helper: bool = False) -> WorkerSession | None:
@@ -101,16 +115,18 @@ def _claim(link: str, own: WorkerSession | None) -> WorkerSession | None:
         if own is None:
             raise
         return own  # for example in a network namespace of its own; it has its descriptors already
+
     if own is not None or not descriptors:
         for descriptor in descriptors:
             os.close(descriptor)
         return own if descriptors else None
-    channel, page, *note = descriptors
-    if note:  # else this is the worker itself, after an exec
+
+    channel_fd, page_fd, *exit_code_fds = descriptors
+    if exit_code_fds:  # else this is the worker itself, after an exec
         from lmres.adapters.bootstrap.last_words import note_exit_code
 
-        note_exit_code(note[0])
-    return _connect(f"{channel},{page}", may_be_helper=bool(note))
+        note_exit_code(exit_code_fds[0])
+    return _connect(f"{channel_fd},{page_fd}", may_be_helper=bool(exit_code_fds))
 
 
 def _hide(env: MutableMapping[str, str]) -> None:
@@ -125,12 +141,12 @@ def _report_failure(error: Exception, session: WorkerSession | None = None, *, i
     from lmres.system.own_failure import as_own
     from lmres.system.torch_names import describe
 
-    step = os.environ.get("LMRES_RESUME_STEP", "0")
-    if step == "0" and not is_replica:
+    resume_step = os.environ.get("LMRES_RESUME_STEP", "0")
+    if resume_step == "0" and not is_replica:
         say(f"lmres: the program runs without protection, because attaching failed: {describe(error)}")
         return
     if is_replica and session is not None:  # no level is left, so the run's exit code must say whose failure it is
-        ours = as_own(error)
-        crash.end_worker(session, f"lmres.errors.{type(ours).__name__}", str(ours))
-    say(f"lmres: the program cannot continue from step {step}, because attaching failed: {describe(error)}")
+        internal_error = as_own(error)
+        crash.end_worker(session, f"lmres.errors.{type(internal_error).__name__}", str(internal_error))
+    say(f"lmres: the program cannot continue from step {resume_step}, because attaching failed: {describe(error)}")
     os._exit(1)

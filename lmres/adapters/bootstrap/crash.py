@@ -48,15 +48,15 @@ _ours: ExceptHook | None = None
 def install(session: WorkerSession) -> None:
     """Wrap the current ``sys.excepthook``, unless it is ours."""
     global _ours
-    previous = sys.excepthook
-    if previous is _ours:
+    previous_hook = sys.excepthook
+    if previous_hook is _ours:
         return
 
-    def excepthook(kind: type[BaseException], value: BaseException, trace: TracebackType | None) -> None:
-        if session.crashing or not session.has_page or issubclass(kind, (KeyboardInterrupt, SystemExit)):
-            previous(kind, value, trace)
+    def excepthook(exc_type: type[BaseException], value: BaseException, trace: TracebackType | None) -> None:
+        if session.crashing or not session.has_page or issubclass(exc_type, (KeyboardInterrupt, SystemExit)):
+            previous_hook(exc_type, value, trace)
         else:
-            _crashed(session, previous, value, trace)
+            _crashed(session, previous_hook, value, trace)
 
     _ours = excepthook
     patches.remove(table.CRASHES)  # it only forgets the one that the program has replaced
@@ -73,29 +73,33 @@ def _crashed(session: WorkerSession, previous: ExceptHook, value: BaseException,
     with contextlib.suppress(Exception):
         if session.attachment is not None:
             session.attachment.settle(is_program_error=_is_program_error(value))
+
     error = value
-    leave = None
     if isinstance(value, OSError) and value.filename == os.environ.get(ERROR_FILE_VARIABLE, ""):
         error = value.__context__ or value  # torch's ``@record`` raises another exception if its folder was removed
     with contextlib.suppress(Exception):
         from lmres.system.own_failure import failure_of_lmres
 
-        if (ours := failure_of_lmres(error) or _failure_of_resume(session, error)) is not None:
-            error = ours
-            value = ours
+        internal_error = failure_of_lmres(error) or _failure_of_resume(session, error)
+        if internal_error is not None:
+            error = internal_error
+            value = internal_error
             trace = None
     with contextlib.suppress(Exception):
         _report(session, error, monotonic_ms, is_early=is_early)
+
+    exit_request = None
     try:
         previous(type(value), value, trace)
     except SystemExit as request:  # it sets the exit code
-        leave = request
-    except BaseException as failure:  # printed now as the interpreter would, since a waiting process may be killed
+        exit_request = request
+    except BaseException as hook_error:  # printed now as the interpreter would, since a waiting process may be killed
         with contextlib.suppress(Exception):
             say("Error in sys.excepthook:")
-            sys.__excepthook__(type(failure), failure, failure.__traceback__)
+            sys.__excepthook__(type(hook_error), hook_error, hook_error.__traceback__)
             say("\nOriginal exception was:")
             sys.__excepthook__(type(value), value, trace)
+
     with contextlib.suppress(Exception):
         _print_collected()
     for stream in (sys.stdout, sys.stderr):
@@ -103,19 +107,18 @@ def _crashed(session: WorkerSession, previous: ExceptHook, value: BaseException,
             stream.flush()
     if not is_early:
         session.hold()
-    if leave is not None:
-        raise leave
+    if exit_request is not None:
+        raise exit_request
 
 
 def _failure_of_resume(session: WorkerSession, error: BaseException) -> Exception | None:
     from lmres.system.own_failure import failure_of_resume
 
-    if session.attachment is not None:
-        engine = session.attachment.engine
-    else:
-        engine = None
+    if session.attachment is None:
+        return None
+    engine = session.attachment.engine
     is_internal = type(error).__module__.startswith("lmres.adapters.resume.")
-    if engine is None or not engine.resume_step or not (is_internal or _is_program_error(error)):
+    if not engine.resume_step or not (is_internal or _is_program_error(error)):
         return None
     return failure_of_resume(error, engine.resume_step, is_seeking=engine.phase == "seek")
 
@@ -124,49 +127,52 @@ def _is_program_error(error: BaseException) -> bool:
     """Return whether an exception is the program's own, and does not follow from a lost peer or server."""
     from lmres.scout.evidence import classify_exception, is_outage
 
-    name = f"{type(error).__module__}.{type(error).__qualname__}".removeprefix("builtins.")
+    type_name = f"{type(error).__module__}.{type(error).__qualname__}".removeprefix("builtins.")
     try:
         message = str(error)
     except Exception:  # the user's __str__ has failed
         message = ""
-    finding = classify_exception(type_name=name, message=message)
-    is_own = finding.failure_class == "user_exception" and not name.startswith("lmres.")
-    return is_own and not is_outage(name, message)
+    finding = classify_exception(type_name=type_name, message=message)
+    is_user_exception = finding.failure_class == "user_exception" and not type_name.startswith("lmres.")
+    return is_user_exception and not is_outage(type_name, message)
 
 
 def _print_collected() -> None:
     """Until the first step, the hook of ``init_process_group`` is over ours. It collects what we print, and would show
     it only after the wait, when this process is being stopped."""
-    if isinstance(collected := sys.stderr, io.StringIO):
+    buffer = sys.stderr
+    if isinstance(buffer, io.StringIO):
         prefix = f"[rank{os.environ.get('RANK', '0')}]: "
-        lines = (prefix + line if line else "" for line in collected.getvalue().splitlines())
+        lines = (prefix + line if line else "" for line in buffer.getvalue().splitlines())
         print(*lines, sep="\n", file=sys.__stderr__, flush=True)
-        collected.truncate(collected.seek(0))
+        buffer.seek(0)
+        buffer.truncate(0)
 
 
 def _report(session: WorkerSession, error: BaseException, monotonic_ms: int, *, is_early: bool) -> None:
     """Tell the agent. Write the file of torch's ``record_exception``, but atomically: torch fails on half of one."""
-    kind = type(error)
-    path = os.environ.get(ERROR_FILE_VARIABLE)
+    error_type = type(error)
+    error_file = os.environ.get(ERROR_FILE_VARIABLE)
     try:
         import traceback
 
-        lines = "".join(traceback.format_exception(error))
+        traceback_text = "".join(traceback.format_exception(error))
     except Exception as failure:  # the user's __str__ failed, or memory ran out
-        lines = f"{kind.__name__}: (no traceback: {type(failure).__name__})\n"
-    name = f"{kind.__module__}.{kind.__qualname__}"
-    text = _with_outage(_with_device_error(_text(error)), error)
+        traceback_text = f"{error_type.__name__}: (no traceback: {type(failure).__name__})\n"
+
+    type_name = f"{error_type.__module__}.{error_type.__qualname__}"
+    message = _with_outage(_with_device_error(_text(error)), error)
     try:
-        session.send(report(session.step, monotonic_ms, name, text, lines, is_early=is_early))
+        session.send(report(session.step, monotonic_ms, type_name, message, traceback_text, is_early=is_early))
     finally:
-        if path and not is_early and not os.path.exists(path):  # noqa: PTH110 (a crashing process imports little)
+        if error_file and not is_early and not os.path.exists(error_file):  # noqa: PTH110 (a crashing process imports little)
             import json
 
-            extra = {"py_callstack": lines, "timestamp": str(int(time.time()))}
-            draft = f"{path}.{os.getpid()}"
-            with open(draft, "w") as file:
-                json.dump({"message": {"message": f"{kind.__name__}: {_text(error)}", "extraInfo": extra}}, file)
-            os.replace(draft, path)  # noqa: PTH105
+            extra = {"py_callstack": traceback_text, "timestamp": str(int(time.time()))}
+            temp_path = f"{error_file}.{os.getpid()}"
+            with open(temp_path, "w") as file:
+                json.dump({"message": {"message": f"{error_type.__name__}: {_text(error)}", "extraInfo": extra}}, file)
+            os.replace(temp_path, error_file)  # noqa: PTH105
 
 
 def _with_outage(text: str, error: BaseException) -> str:
@@ -178,27 +184,33 @@ def _with_outage(text: str, error: BaseException) -> str:
         if cause is None:
             break
         name = type(cause).__name__
-        said = _text(cause)
-        if is_outage(name, said):
-            is_told = cause is error and len(text) <= MESSAGE_CHARS
-            last = said.strip().rpartition("\n")[2][:LINE_CHARS]  # a data loader quotes a whole traceback
-            if is_told:
+        cause_message = _text(cause)
+        if is_outage(name, cause_message):
+            if cause is error and len(text) <= MESSAGE_CHARS:
                 return text
-            return f"{text[: MESSAGE_CHARS // 2]}\nCaused by {name}: {last}"
-        cause = cause.__cause__ or (None if cause.__suppress_context__ else cause.__context__)
+            _, _, last_line = cause_message.strip().rpartition("\n")  # a data loader quotes a whole traceback
+            return f"{text[: MESSAGE_CHARS // 2]}\nCaused by {name}: {last_line[:LINE_CHARS]}"
+
+        if cause.__cause__:
+            cause = cause.__cause__
+        elif cause.__suppress_context__:
+            break
+        else:
+            cause = cause.__context__
     return text
 
 
 def _with_device_error(text: str) -> str:
     """Add the GPU's own error to that of a library. After a failed assert, cuBLAS only says "execution failed"."""
     cuda = sys.modules.get("torch.cuda")
-    if cuda is None or not ("_STATUS_" in text or "ncclUnhandledCudaError" in text) or not cuda.is_initialized():
+    is_library_error = "_STATUS_" in text or "ncclUnhandledCudaError" in text
+    if cuda is None or not is_library_error or not cuda.is_initialized():
         return text
     try:
         cuda.current_stream().query()  # does not wait, and repeats an error that has ruined the context
     except Exception as error:
-        own = _text(error).partition("\n")[0][:LINE_CHARS]
-        return f"{text[: MESSAGE_CHARS // 2]}\nThe device reports: {own}"
+        first_line, _, _ = _text(error).partition("\n")
+        return f"{text[: MESSAGE_CHARS // 2]}\nThe device reports: {first_line[:LINE_CHARS]}"
     return text
 
 
@@ -229,7 +241,6 @@ def report(step: int, monotonic_ms: int, type_name: str, text: str, trace: str, 
 
     lines = tuple(line[:LINE_CHARS] for line in innermost(trace.splitlines(), LAST_LINES))
     message = Crashed(type_name, text, lines, step, monotonic_ms, is_early)
-    is_short = len(message.encode()) <= LINE_BYTES
-    if is_short:
+    if len(message.encode()) <= LINE_BYTES:
         return message
     return Crashed(type_name, text, (), step, monotonic_ms, is_early)

@@ -51,64 +51,84 @@ LENGTH = struct.Struct("!I")
 ADOPTION_S = 10.0
 """How long a worker waits until it is a child of the agent. Normally that takes less than a millisecond."""
 MAX_OUTPUT_BYTES = 64 * 1024
+_FDS_PER_WORKER = 5
+"""A request for a worker carries these descriptors: agent channel, progress page, stdout, stderr, handshake."""
+_STAT_ENV_START = 47
+_STAT_ENV_END = 48
+"""Indices of ``env_start`` and ``env_end`` among the fields that follow the command name in ``/proc/PID/stat``."""
 
 
 def stand_by() -> Callable[[], None]:
     """Import modules, and fork workers. Returns only in a worker, which then has the environment of a cold one. It
     must call the result when it has attached, just before its program begins."""
-    mask = signal.pthread_sigmask(signal.SIG_BLOCK, linux.JOB_SIGNALS)  # a fork does not inherit those that wait
+    signal_mask = signal.pthread_sigmask(signal.SIG_BLOCK, linux.JOB_SIGNALS)  # a fork does not inherit those that wait
     channel = socket.socket(fileno=int(os.environ.pop(FD_VARIABLE)))
     channel.set_inheritable(False)
-    mark = os.environ.pop(MARK_VARIABLE)
+    token_placeholder = os.environ.pop(MARK_VARIABLE)
     message, descriptors = _receive(channel)
     output = HeldOutput()
     sys.modules.pop(linux.__name__)  # a cold worker does not have it yet
     del vars(sys.modules["lmres.system"])["linux"]
+
     try:
-        warmed, block = Warmed(Places()), _EnvironmentBlock(mark)
+        preimporter = Warmed(Places())
+        env_block = _EnvironmentBlock(token_placeholder)
         while True:
             if "modules" in message:
-                warmed.run(message["modules"])
+                preimporter.run(message["modules"])
                 output.check()
                 gc.collect()
                 gc.freeze()  # a collection in a worker would otherwise copy all memory that it shares with this process
-                _send(channel, {"kind": "ready", "pid": os.getpid(), **warmed.facts()})
+                _send(channel, {"kind": "ready", "pid": os.getpid(), **preimporter.facts()})
             elif _fork_worker(channel, message["agent"], descriptors):
                 break
             message, descriptors = _receive(channel)
-    except CannotStartWarm as unfit:
-        _send(channel, {"kind": "unfit", "name": unfit.name, "reason": unfit.reason})
+    except CannotStartWarm as error:
+        _send(channel, {"kind": "unfit", "name": error.name, "reason": error.reason})
         os._exit(0)
-    signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-    _become(message["env"], descriptors[:4], warmed, output, block)
+
+    signal.pthread_sigmask(signal.SIG_SETMASK, signal_mask)
+    channel_fd, page_fd, stdout_fd, stderr_fd, _ = descriptors
+    _become(message["env"], [channel_fd, page_fd, stdout_fd, stderr_fd], preimporter, output, env_block)
     atexit.register(_thaw, os.getpid())
-    if not warmed.expected():
+    if not preimporter.expected():
         return lambda: None
-    fds = descriptors[0], os.dup(descriptors[1])  # attaching closes that of the page
-    return lambda: _check_variables(warmed, message["env"], fds)
+    fds = (channel_fd, os.dup(page_fd))  # attaching closes that of the page
+    return lambda: _check_variables(preimporter, message["env"], fds)
 
 
 def _check_variables(warmed: Warmed, env: dict[str, str], fds: tuple[int, int]) -> None:
     """Start cold if the program comes to an import with other variables than that import has had here."""
     from lmres.adapters.interpose import patches, table
 
-    expected, original, worker, folder = warmed.expected(), builtins.__import__, os.getpid(), os.getcwd()  # noqa: PTH109
+    pending = warmed.expected()
+    original_import = builtins.__import__
+    worker_pid = os.getpid()
+    working_dir = os.getcwd()  # noqa: PTH109
+
+    def check_up_to(position: int) -> None:
+        due = {variable: value for index, variable, value in pending if index < position}
+        pending[:] = [(index, variable, value) for index, variable, value in pending if index >= position]
+        mismatched = [variable for variable, value in due.items() if os.environ.get(variable) != value]
+        if mismatched:
+            from lmres.link.messages import Modules
+
+            session = agent_link.current()
+            if session is not None:
+                session.send(Modules(pack([f"{SET}{variable}=differs" for variable in mismatched])))
+            os.chdir(working_dir)
+            _start_cold(env, fds, f"the program did not set {mismatched[0]} to the same value as in an earlier start")
+        if not pending:
+            patches.remove(table.IMPORTS)
 
     def __import__(name: str, globals: Any = None, locals: Any = None, fromlist: Any = (), level: int = 0) -> object:
-        place = 0 if level or os.getpid() != worker else warmed.places.get(name, 0)
-        if expected and expected[0][0] < place and not str((globals or {}).get("__name__")).startswith("lmres."):
-            due = {variable: value for at, variable, value in expected if at < place}
-            expected[:] = [each for each in expected if each[0] >= place]
-            if other := [variable for variable, value in due.items() if os.environ.get(variable) != value]:
-                from lmres.link.messages import Modules
-
-                if (session := agent_link.current()) is not None:
-                    session.send(Modules(pack([f"{SET}{variable}=differs" for variable in other])))
-                os.chdir(folder)
-                _start_cold(env, fds, f"the program has not set {other[0]} as in an earlier start")
-            if not expected:
-                patches.remove(table.IMPORTS)
-        return original(name, globals, locals, fromlist, level)
+        if not level and os.getpid() == worker_pid:
+            position = warmed.places.get(name, 0)
+            if pending:
+                next_index, _, _ = pending[0]
+                if next_index < position and not str((globals or {}).get("__name__")).startswith("lmres."):
+                    check_up_to(position)
+        return original_import(name, globals, locals, fromlist, level)
 
     patches.put(table.IMPORTS, builtins, "__import__", __import__)
 
@@ -126,26 +146,29 @@ def _fork_worker(channel: socket.socket, agent: int, descriptors: list[int]) -> 
     worker sends its pid through the last descriptor. It ends if the agent does not answer.
     """
     try:
-        child = os.fork()
+        child_pid = os.fork()
     except OSError:  # the agent sees the closed descriptor, and starts the worker cold
-        child = None
-    if child != 0:
-        for number in descriptors:
-            os.close(number)
-        if child is not None:
-            os.waitpid(child, 0)
+        child_pid = None
+    if child_pid != 0:
+        for fd in descriptors:
+            os.close(fd)
+        if child_pid is not None:
+            os.waitpid(child_pid, 0)
         return False
+
     channel.close()
     if os.fork() != 0:
         os._exit(0)
-    end = time.monotonic() + ADOPTION_S
+    deadline_s = time.monotonic() + ADOPTION_S
     while os.getppid() != agent:
-        if time.monotonic() > end:
+        if time.monotonic() > deadline_s:
             os._exit(1)
         time.sleep(0.0002)
+
     os.setsid()
     ctypes.CDLL(None).prctl(linux.PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-    with socket.socket(fileno=descriptors[4]) as handshake:
+    handshake_fd = descriptors[_FDS_PER_WORKER - 1]
+    with socket.socket(fileno=handshake_fd) as handshake:
         handshake.sendall(struct.pack("!I", os.getpid()))
         if handshake.recv(1) != b"+" or os.getppid() != agent:
             os._exit(1)
@@ -157,31 +180,35 @@ class HeldOutput:
 
     def __init__(self) -> None:
         self._kept = [linux.memfd_create("lmres-warm") for _ in range(2)]
-        for number, memory in enumerate(self._kept, start=1):
-            os.dup2(memory, number)
+        for fd, buffer_fd in enumerate(self._kept, start=1):
+            os.dup2(buffer_fd, fd)
 
     def check(self) -> None:
         """Raise CannotStartWarm if there is more output than can be stored."""
         for stream in (sys.stdout, sys.stderr):
             if stream is not None:
                 stream.flush()
-        size = sum(os.fstat(memory).st_size for memory in self._kept)
+        size = sum(os.fstat(buffer_fd).st_size for buffer_fd in self._kept)
         if size > MAX_OUTPUT_BYTES:
-            raise CannotStartWarm(f"the imports print {size} bytes")
+            raise CannotStartWarm(
+                f"the imports print {size} bytes, more than the {MAX_OUTPUT_BYTES} that can be buffered"
+            )
 
     def connect(self, descriptors: Iterable[int]) -> None:
         """Connect the streams of the worker, print the stored output, and set up ``sys.stdout`` and ``sys.stderr`` as
         the interpreter does for these descriptors."""
-        for number, real, memory in zip((1, 2), descriptors, self._kept):  # noqa: B905
-            os.dup2(real, number)
-            os.close(real)
-            data = os.pread(memory, MAX_OUTPUT_BYTES, 0)
+        for fd, worker_fd, buffer_fd in zip((1, 2), descriptors, self._kept):  # noqa: B905
+            os.dup2(worker_fd, fd)
+            os.close(worker_fd)
+            data = os.pread(buffer_fd, MAX_OUTPUT_BYTES, 0)
             while data:
-                data = data[os.write(number, data) :]
-            os.close(memory)
-        for number, stream in ((1, sys.stdout), (2, sys.stderr)):
+                written = os.write(fd, data)
+                data = data[written:]
+            os.close(buffer_fd)
+
+        for fd, stream in ((1, sys.stdout), (2, sys.stderr)):
             if isinstance(stream, io.TextIOWrapper) and isinstance(stream.buffer, io.FileIO):
-                raw = io.FileIO(number, "wb", closefd=False)
+                raw = io.FileIO(fd, "wb", closefd=False)
                 raw.name = stream.name
                 # The same object, because modules keep references to it. It is unbuffered, as torchrun uses -u.
                 io.TextIOWrapper.__init__(stream, raw, stream.encoding, stream.errors, "\n", write_through=True)
@@ -199,21 +226,24 @@ class _EnvironmentBlock:
         self._room = f"{MARK_VARIABLE}={mark}".encode()
         try:
             with open("/proc/self/stat", "rb") as file:
-                fields = file.read().rsplit(b")", 1)[1].split()
-            begin, end = int(fields[47]), int(fields[48])
+                _, after_command = file.read().rsplit(b")", 1)
+            fields = after_command.split()
+            env_start = int(fields[_STAT_ENV_START])
+            env_end = int(fields[_STAT_ENV_END])
+
             with open("/proc/self/mem", "rb") as memory:
-                memory.seek(begin)
-                at = memory.read(end - begin).index(self._room + b"\0")
-            self._at = begin + at
+                memory.seek(env_start)
+                offset = memory.read(env_end - env_start).index(self._room + b"\0")
+            self._at = env_start + offset
             self._write(self._room)
         except (OSError, ValueError, IndexError) as error:
             raise CannotStartWarm(f"the worker's token cannot be written to its environment: {error!r}") from error
 
     def mark(self, token: str) -> None:
-        text = f"{TOKEN_VARIABLE}={token}".encode()
-        if len(text) != len(self._room):
+        entry = f"{TOKEN_VARIABLE}={token}".encode()
+        if len(entry) != len(self._room):
             raise ValueError(f"the token has {len(token)} characters, expected {len(self._room)} with its name")
-        self._write(text)
+        self._write(entry)
 
     def _write(self, text: bytes) -> None:
         with open("/proc/self/mem", "r+b", buffering=0) as memory:
@@ -222,11 +252,11 @@ class _EnvironmentBlock:
 
 
 def _become(env: dict[str, str], fds: list[int], warmed: Warmed, output: HeldOutput, block: _EnvironmentBlock) -> None:
-    channel, page, *streams = fds
-    env[FDS_VARIABLE] = f"{channel},{page}"
+    channel_fd, page_fd, *stream_fds = fds
+    env[FDS_VARIABLE] = f"{channel_fd},{page_fd}"
     try:
         block.mark(env[TOKEN_VARIABLE])
-        output.connect(streams)
+        output.connect(stream_fds)
         for name in (__name__, Warmed.__module__):  # a cold worker does not have them
             sys.modules.pop(name, None)
         os.environ.clear()
@@ -236,17 +266,18 @@ def _become(env: dict[str, str], fds: list[int], warmed: Warmed, output: HeldOut
         if "numpy.random" in sys.modules:
             sys.modules["numpy.random"].seed()  # otherwise all workers would draw the same numbers
     except BaseException as error:  # the same command is executed again, as if it were started now
-        for number, real in zip((1, 2), streams, strict=True):
+        for fd, worker_fd in zip((1, 2), stream_fds, strict=True):
             with contextlib.suppress(OSError):  # already connected
-                os.dup2(real, number)
-        _start_cold(env, (channel, page), repr(error))
+                os.dup2(worker_fd, fd)
+        _start_cold(env, (channel_fd, page_fd), repr(error))
 
 
 def _start_cold(env: dict[str, str], fds: tuple[int, int], reason: str) -> NoReturn:
-    say(f"lmres: a warm worker starts cold: {reason}")
-    for number in fds:
-        os.set_inheritable(number, True)
-    os.execve(sys.orig_argv[0], sys.orig_argv, {**env, FDS_VARIABLE: f"{fds[0]},{fds[1]}"})
+    say(f"lmres: warm start failed; starting this worker without preloaded modules: {reason}")
+    for fd in fds:
+        os.set_inheritable(fd, True)
+    channel_fd, page_fd = fds
+    os.execve(sys.orig_argv[0], sys.orig_argv, {**env, FDS_VARIABLE: f"{channel_fd},{page_fd}"})
 
 
 def _send(channel: socket.socket, message: dict[str, object]) -> None:
@@ -260,15 +291,17 @@ def _receive(channel: socket.socket) -> tuple[dict[str, Any], list[int]]:
     data = b""
     size = LENGTH.size
     while len(data) < size:
-        part, sent, _flags, _address = socket.recv_fds(channel, min(65536, size - len(data)), 5)
-        if not part:
+        chunk, received_fds, _flags, _address = socket.recv_fds(channel, min(65536, size - len(data)), _FDS_PER_WORKER)
+        if not chunk:
             os._exit(0)
-        descriptors += sent
-        data += part
+        descriptors += received_fds
+        data += chunk
         if size == LENGTH.size and len(data) == LENGTH.size:
-            size += LENGTH.unpack(data)[0]
+            (payload_size,) = LENGTH.unpack(data)
+            size += payload_size
             if size > MAX_MESSAGE_BYTES:
                 os._exit(1)
-    for number in descriptors:
-        os.set_inheritable(number, False)
+
+    for fd in descriptors:
+        os.set_inheritable(fd, False)
     return json.loads(data[LENGTH.size :]), descriptors

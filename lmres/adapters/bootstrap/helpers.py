@@ -26,19 +26,25 @@ _RUNS_OTHER_CODE = frozenset({"exec", "runpy", "importlib", "__import__"})
 def is_helper() -> bool:
     """Return whether the running program is known not to train."""
     frame: FrameType | None = sys._getframe()
-    main = None
+    main_code = None
     while frame is not None:
         if frame.f_globals.get("__name__") == "__main__" and frame.f_code.co_name == "<module>":
-            main = frame.f_code
+            main_code = frame.f_code
         frame = frame.f_back
-    return main is not None and cannot_train(main)
+    return main_code is not None and cannot_train(main_code)
 
 
 def cannot_train(main: CodeType) -> bool:
     """Apply the rules above to the code of a main module."""
-    codes = [main, *inner_code(main)]
-    names = {name for code in codes for name in code.co_names}
-    if any(_TRAINS.search(name) or name.partition(".")[0] in _RUNS_OTHER_CODE for name in names):
+    code_objects = [main, *inner_code(main)]
+    names = {name for code in code_objects for name in code.co_names}
+    if any(_TRAINS.search(name) or _top_level_package(name) in _RUNS_OTHER_CODE for name in names):
         return False
-    imports = (op.argval for code in codes for op in dis.get_instructions(code) if op.opname == "IMPORT_NAME")
-    return {name.partition(".")[0] for name in imports} <= LIBRARIES | sys.stdlib_module_names
+
+    instructions = (instruction for code in code_objects for instruction in dis.get_instructions(code))
+    imports = (instruction.argval for instruction in instructions if instruction.opname == "IMPORT_NAME")
+    return {_top_level_package(name) for name in imports} <= LIBRARIES | sys.stdlib_module_names
+
+
+def _top_level_package(module_name: str) -> str:
+    return module_name.partition(".")[0]

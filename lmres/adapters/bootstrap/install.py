@@ -50,22 +50,22 @@ def install(session: WorkerSession, state: str | None, watch: str | None, replic
         _report_model(session)
     if "LMRES_NODE_ID" in session.environment:  # the agent of a node has a log
         speak_through(lambda text, level: session.send(LogLine(text, level)))
-    after_steps: list[Callable[[], None]] = []
-    if session.environment.get("LMRES_GENERATION", "1") != "1":
-        after_steps.append(start_parts.StartParts(session).at_step)
-    if (folder := session.environment.get("LMRES_STATE_DIR")) and os.path.isdir(f"{folder}/{MADE}"):  # noqa: PTH112
-        after_steps.append(compiled.CompiledBundles(session, folder).at_step)
 
-    def each_step() -> None:
+    step_callbacks: list[Callable[[], None]] = []
+    if session.environment.get("LMRES_GENERATION", "1") != "1":
+        step_callbacks.append(start_parts.StartParts(session).at_step)
+    state_dir = session.environment.get("LMRES_STATE_DIR")
+    if state_dir and os.path.isdir(f"{state_dir}/{MADE}"):  # noqa: PTH112
+        step_callbacks.append(compiled.CompiledBundles(session, state_dir).at_step)
+
+    def on_step() -> None:
         crash.install(session)
         session.note_step()
         patches.end_set_up()
-        for call in after_steps:
-            call()
+        for callback in step_callbacks:
+            callback()
 
-    is_first_start = session.environment.get("LMRES_GENERATION", "1") == "1"
-    if is_first_start and session.environment.get("LOCAL_RANK", "0") == "0" and (problem := python_support.problem()):
-        say(f"lmres: {problem}")
+    _warn_about_python(session)
     compiler.hide_package()
     gloo_threads.install()
     group_store.install(session.environment)
@@ -75,45 +75,70 @@ def install(session: WorkerSession, state: str | None, watch: str | None, replic
     build_locks.install()
     if threading.current_thread() is threading.main_thread():  # only that may set handlers
         session.hold_signals_with(signals.Signals(session))
-    version = sys.modules.get("torch.version")
-    if getattr(version, "cuda", None) or getattr(version, "hip", None):
-        try:
-            session.send(AbortBuffer(last_words.keep_stderr()))
-        except OSError as error:
-            say(f"lmres: if this worker aborts, its message is not known to the agent: {error}")
-    counter = steps.StepCounter(session, each_step)
+
+    _capture_abort_message(session)
+
+    counter = steps.StepCounter(session, on_step)
     counter.install()
     if replica is not None:
-        function, _space, settings = replica.partition(" ")
-        session.named_modules.append(function.partition(":")[0])
-        resolve_name(function)(settings, state, session, counter)
+        entry_point, _, settings = replica.partition(" ")
+        module_name, _, _ = entry_point.partition(":")
+        session.named_modules.append(module_name)
+        resolve_name(entry_point)(settings, state, session, counter)
     elif state is not None:
         session.named_modules.append("torch._dynamo")  # the first replay imports it, if no optimizer has
         _protect(state, session, counter)
+
     if watch is not None:  # last, so that it records the program's calls and not ours
         try:
             from lmres.adapters.watch.install import build
 
             session.watch_with(build(session))
         except Exception as error:  # training continues without it
-            session.send(WatchStatus(armed=False, reason=lack_of_torch(error) or str(error) or repr(error)))
+            session.send(WatchStatus(armed=False, reason=_failure_reason(error)))
+
+
+def _warn_about_python(session: WorkerSession) -> None:
+    """Warn once per node if this Python version is not fully supported."""
+    is_first_start = session.environment.get("LMRES_GENERATION", "1") == "1"
+    if is_first_start and session.environment.get("LOCAL_RANK", "0") == "0":
+        problem = python_support.problem()
+        if problem:
+            say(f"lmres: {problem}")
+
+
+def _capture_abort_message(session: WorkerSession) -> None:
+    """With a GPU build of torch, let the agent read what native code prints before it aborts."""
+    torch_version = sys.modules.get("torch.version")
+    if getattr(torch_version, "cuda", None) or getattr(torch_version, "hip", None):
+        try:
+            session.send(AbortBuffer(last_words.keep_stderr()))
+        except OSError as error:
+            say(
+                f"lmres: failed to capture native stderr output: {error}. Training continues,"
+                " but if this worker aborts, the failure report may lack its error message"
+            )
+
+
+def _failure_reason(error: Exception) -> str:
+    return lack_of_torch(error) or str(error) or repr(error)
 
 
 def _report_model(session: WorkerSession) -> None:
     """Report the first parameter of a model. From then on the agent names this process as the one that trains."""
     unsent = [ModelBuilt()]
 
-    def registered(*_: object) -> None:
+    def on_parameter_registered(*_: object) -> None:
         if unsent:
             session.send(unsent.pop())
 
-    register_module_parameter_registration_hook(registered)
+    register_module_parameter_registration_hook(on_parameter_registered)
 
 
 def _protect(text: str, session: WorkerSession, counter: StepCounter) -> None:
     """Attach to the vault. Does not raise: at step 0 the program can run without protection. A worker that must
     continue from a later step would silently start again, so it reports the reason and waits like a crashed worker."""
-    report = Reporter(session)
+    reporter = Reporter(session)
     resume_step = 0
 
     def fail(error: Exception) -> None:
@@ -126,7 +151,7 @@ def _protect(text: str, session: WorkerSession, counter: StepCounter) -> None:
 
     def stop_protection() -> None:
         counter.count()
-        report.off(
+        reporter.off(
             "the same failure occurred repeatedly, so the program runs without protection until its next restart"
         )
 
@@ -142,16 +167,20 @@ def _protect(text: str, session: WorkerSession, counter: StepCounter) -> None:
             rank = os.environ.get("RANK", "0")
         else:
             rank = os.environ["RANK"]
-        vault, restored = open_vault(settings, int(rank), report, own_first=True)
-        aside = stop_protection if settings.hands_off else None
-        session.protect_with(build(settings, vault, restored, report, counter.reached, on_failure=fail, on_aside=aside))
+        vault, restored = open_vault(settings, int(rank), reporter, own_first=True)
+        on_protection_stopped = stop_protection if settings.hands_off else None
+        session.protect_with(
+            build(settings, vault, restored, reporter, counter.reached, on_failure=fail, on_aside=on_protection_stopped)
+        )
         counter.follow(resume_step)
     except Exception as error:
-        reason, name = lack_of_torch(error) or str(error) or repr(error), type(error).__name__
+        reason = _failure_reason(error)
         if resume_step:
-            name = name if name in ("ResumeError", "StateError", "ReshardRefused") else "VaultError"
-            crash.end_worker(session, f"lmres.errors.{name}", reason)
-        report.off(reason)
+            type_name = type(error).__name__
+            if type_name not in ("ResumeError", "StateError", "ReshardRefused"):
+                type_name = "VaultError"
+            crash.end_worker(session, f"lmres.errors.{type_name}", reason)
+        reporter.off(reason)
 
 
 def open_vault(
@@ -162,11 +191,11 @@ def open_vault(
     from lmres.gemini.client.worker import WorkerVault
 
     vault = WorkerVault.connect(settings.vault, rank=rank, generation=settings.generation, run_id=settings.run_id)
-    if settings.resume_step:
-        restored = vault.await_restore(RESTORE_S, reporter.alive, own_first=own_first)
-    else:
-        restored = None
-    if settings.resume_step and (restored is None or restored.step != settings.resume_step):
+    if not settings.resume_step:
+        return vault, None
+
+    restored = vault.await_restore(RESTORE_S, reporter.alive, own_first=own_first)
+    if restored is None or restored.step != settings.resume_step:
         available = f"step {restored.step}" if restored is not None else "no state"
         raise StateError(f"the vault has {available} for rank {rank}, but the plan needs step {settings.resume_step}")
     return vault, restored

@@ -37,32 +37,34 @@ def keep_stderr() -> int:
     stream = c_void_p.in_dll(_libc, "stderr")
     if buffer is None or _libc.setvbuf(stream, buffer, _LINE_BUFFERED, c_size_t(ABORT_BUFFER_BYTES)) != 0:
         os.close(descriptor)
-        raise OSError(ctypes.get_errno(), "the standard error of compiled code cannot be given a buffer")
+        raise OSError(ctypes.get_errno(), "failed to set a buffer for the C library's stderr")
     return descriptor
 
 
 def note_exit_code(descriptor: int) -> None:
     """Note the exit code in this file, and close the descriptor."""
-    note = _map(descriptor, EXIT_NOTE_BYTES)
+    record_address = _map(descriptor, EXIT_NOTE_BYTES)
     os.close(descriptor)
-    if note is None or _libc.on_exit(_libc.srand48_r, note) != 0:
-        raise OSError(ctypes.get_errno(), "the exit code cannot be noted")
+    if record_address is None or _libc.on_exit(_libc.srand48_r, record_address) != 0:
+        raise OSError(ctypes.get_errno(), "failed to register the handler that records the exit code")
 
-    def noting(original: Callable[..., object], *, takes_code: bool) -> Callable[..., object]:
+    def wrap_exit(original: Callable[..., object], *, takes_code: bool) -> Callable[..., object]:
         @functools.wraps(original)
-        def call(*args: object, **kwargs: object) -> object:
-            code = args[0] if takes_code and args and isinstance(args[0], int) else 0
-            _libc.srand48_r(c_long(code), note)
+        def wrapper(*args: object, **kwargs: object) -> object:
+            exit_code = 0
+            if takes_code and args and isinstance(args[0], int):
+                exit_code = args[0]
+            _libc.srand48_r(c_long(exit_code), record_address)
             try:
                 return original(*args, **kwargs)
             finally:  # reached only if the call has failed
-                ctypes.memset(note, 0, EXIT_NOTE.size)
+                ctypes.memset(record_address, 0, EXIT_NOTE.size)
 
-        return call
+        return wrapper
 
     # These end the program without the C library's exit. After an exec, only the wrapper's exit code counts.
     for name in ("_exit", "execv", "execve"):
-        patches.put(table.EXITS, os, name, noting(getattr(os, name), takes_code=name == "_exit"))
+        patches.put(table.EXITS, os, name, wrap_exit(getattr(os, name), takes_code=name == "_exit"))
 
 
 def _map(descriptor: int, size: int) -> c_void_p | None:
@@ -74,11 +76,11 @@ def _map(descriptor: int, size: int) -> c_void_p | None:
     if address == c_void_p(-1).value:
         return None
 
-    def in_child() -> None:
+    def unshare_in_child() -> None:
         """Give a forked child, such as a data loader's, its own memory, with the line that may be unfinished."""
         unfinished = ctypes.string_at(address, size)
         _libc.mmap(address, size, access, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | _MAP_FIXED, -1, 0)
         ctypes.memmove(address, unfinished, size)
 
-    os.register_at_fork(after_in_child=in_child)
+    os.register_at_fork(after_in_child=unshare_in_child)
     return c_void_p(address)

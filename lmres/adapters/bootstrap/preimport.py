@@ -62,9 +62,17 @@ OURS = (
 )
 """Modules that protection and progress recording import. They do not change torch before the worker attaches."""
 DEVICES = (
-    *("/dev/nvidia", "/dev/dxg", "/dev/kfd", "/dev/dri"),
-    *("/dev/accel", "/dev/davinci", "/dev/infiniband", "/dev/hl"),
+    "/dev/nvidia",
+    "/dev/dxg",
+    "/dev/kfd",
+    "/dev/dri",
+    "/dev/accel",
+    "/dev/davinci",
+    "/dev/infiniband",
+    "/dev/hl",
 )
+_CHILD_FAILED = 255
+"""The exit code of a child of ``_in_child`` that has no result."""
 _NO_DRIVER_STATE = (3, 34)  # CUDA_ERROR_NOT_INITIALIZED, CUDA_ERROR_STUB_LIBRARY
 _COUNTERS = (("torch._C", "_cuda_getDeviceCount"), ("torch.cuda", "_device_count_nvml"))
 """What ``is_available`` and ``device_count`` call. Those two stay as they are, because packages keep references."""
@@ -96,8 +104,12 @@ class Warmed:
     def __init__(self, places: Places) -> None:
         for name in ("sitecustomize", "usercustomize"):  # these must run before all other imports
             spec = PathFinder.find_spec(name)
-            if spec is not None and not (name == "sitecustomize" and (spec.origin or "").startswith(places.library)):
+            if spec is None:
+                continue
+            ships_with_python = name == "sitecustomize" and (spec.origin or "").startswith(places.library)
+            if not ships_with_python:
                 raise CannotStartWarm(f"this interpreter has its own {name} ({spec.origin})")
+
         self._places = places
         self._unfit: CannotStartWarm | None = None
         self._order = ImportOrder()
@@ -114,48 +126,60 @@ class Warmed:
         """Import ``names``. Raises CannotStartWarm if an import has a side effect that a worker must not have."""
         sys.meta_path.insert(0, self)
         self._environ.begin()
-        state = _random_state()
+        rng_state = _random_state()
         try:
             for name in _with_parents(names):
                 if name.startswith(SET):
                     self._give(name)
-                if name.startswith(SET) or name in sys.modules:
                     continue
+                if name in sys.modules:
+                    continue
+
                 self._import(name)
-                before, state = state, _random_state()
-                if any(then is not None and then != now for then, now in zip(before, state, strict=True)):
+                previous_rng_state = rng_state
+                rng_state = _random_state()
+                if any(old is not None and old != new for old, new in zip(previous_rng_state, rng_state, strict=True)):
                     raise CannotStartWarm(f"import {name} draws random numbers", name)
                 _check_leftovers(name)
         finally:
             self._environ.end()
             self._counts.end()
             sys.meta_path.remove(self)
+
         is_bad_fork = getattr(sys.modules.get("torch.cuda"), "_is_in_bad_fork", None)
         if is_bad_fork is not None and _in_child(is_bad_fork) != 0:  # only a fork can tell
-            raise CannotStartWarm("an import uses CUDA, so torch would refuse it in a forked worker")
+            raise CannotStartWarm("an import uses CUDA, which torch cannot re-initialize in a forked worker")
         if os.getcwd() != self._folder:  # noqa: PTH109
             raise CannotStartWarm("an import changed the working directory")
 
     def _give(self, entry: str) -> None:
         name = variable_of(entry)
-        (_, has_value, digits) = entry.partition(":")
+        _, separator, hex_value = entry.partition(":")
         self._environ.ranks.discard(name)
-        if has_value and name not in self.changed:
-            value = None if entry.endswith("=:") else os.fsdecode(bytes.fromhex(digits))
-            if value is not None:
-                os.environ[name] = value
-            elif self._environ.peek(name) is not None:
+        if not separator or name in self.changed:
+            return
+
+        if entry.endswith("=:"):
+            value = None
+            if self._environ.peek(name) is not None:
                 del os.environ[name]
-            self._given.append((len(self._given), name, value))
-            self._order.note_variables()
+        else:
+            value = os.fsdecode(bytes.fromhex(hex_value))
+            os.environ[name] = value
+        self._given.append((len(self._given), name, value))
+        self._order.note_variables()
 
     def expected(self) -> list[tuple[int, str, str | None]]:
         """Return the place, name and value of the given variables on which the imports depend."""
-        return [each for each in self._given if each[1] in self._environ.first or each[1].startswith(READ_BY_LIBRARIES)]
+        return [
+            (index, name, value)
+            for index, name, value in self._given
+            if name in self._environ.first or name.startswith(READ_BY_LIBRARIES)
+        ]
 
     def _import(self, name: str) -> None:
         self._environ.importing = name
-        known = len(self._order.entries)
+        entry_count = len(self._order.entries)
         try:
             importlib.import_module(name)
         except CannotStartWarm:
@@ -166,9 +190,13 @@ class Warmed:
                 raise CannotStartWarm(f"import {name}: {error!r}"[:500], name) from error
         if self._unfit is not None:  # the import caught our exception
             raise self._unfit
+
         self._order.note_variables()
-        for variable in map(variable_of, list(self._order.entries.values())[known:]):
-            if any(variable == given for _, given, _ in self._given):  # a worker would keep the program's value
+        new_entries = list(self._order.entries.values())[entry_count:]
+        for variable in map(variable_of, new_entries):
+            if any(
+                variable == preset_name for _, preset_name, _ in self._given
+            ):  # a worker would keep the program's value
                 raise CannotStartWarm(f"import {name} changes {variable}, which the program sets", name)
             self.changed[variable] = self._environ.peek(variable)
 
@@ -176,8 +204,10 @@ class Warmed:
         """Raise CannotStartWarm if an import would load a module of the program."""
         self._counts.divert()  # torch may be in the middle of its import
         self._order.note_variables()
-        if fullname.partition(".")[0] not in sys.stdlib_module_names:
+        package, _, _ = fullname.partition(".")
+        if package not in sys.stdlib_module_names:
             self.places[fullname] = len(self._given)
+
         for finder in list(sys.meta_path):
             find = getattr(finder, "find_spec", None)
             if finder is self or find is None:
@@ -201,10 +231,12 @@ class Warmed:
                 paths.add(spec.origin)
                 if spec.submodule_search_locations:
                     paths.add(os.path.dirname(spec.origin))  # noqa: PTH120
+
+        stamps = {path: file_stamp(path) for path in sorted(paths)}
         return {
             "by": self._environ.first,
             "set": [without_value(entry) for entry in self._order.entries.values()],
-            "files": {path: stamp for path in sorted(paths) if (stamp := file_stamp(path)) is not None},
+            "files": {path: stamp for path, stamp in stamps.items() if stamp is not None},
             "tops": sorted({name.partition(".")[0] for name in imported() if not name.startswith(OWN)}),
             "modules": len(sys.modules),
         }
@@ -235,7 +267,7 @@ class EnvironWatch:
         return None if value is None else os.fsdecode(value)
 
     def _noting(self, plain: Callable[..., object]) -> Callable[..., object]:
-        def call(env: object, *keys: object) -> object:
+        def wrapper(env: object, *keys: object) -> object:
             key = keys[0] if keys else ALL_NAMES
             name = os.fsdecode(key) if isinstance(key, (str, bytes)) else repr(key)
             if name not in self.first:
@@ -247,25 +279,27 @@ class EnvironWatch:
                     self.first[name] = self.importing
             return plain(env, *keys)
 
-        return call
+        return wrapper
 
 
 def _random_state() -> list[object]:
     """Return the state of the random generators of NumPy and torch; None for modules that are not imported. Python's
     own generator gets a new seed after each fork."""
-    state: list[object] = [None, None]
+    numpy_state = None
     numpy = sys.modules.get("numpy.random.mtrand")
     if numpy is not None and hasattr(numpy, "_rand"):
-        state[0] = repr(numpy._rand.get_state(legacy=False)["state"]["key"].tobytes())
+        numpy_state = repr(numpy._rand.get_state(legacy=False)["state"]["key"].tobytes())
+
+    torch_state = None
     torch = sys.modules.get("torch")
     if torch is not None and hasattr(torch, "get_rng_state"):
-        state[1] = torch.get_rng_state().tolist()
-    return state
+        torch_state = torch.get_rng_state().tolist()
+    return [numpy_state, torch_state]
 
 
 def _check_leftovers(name: str) -> None:
-    if (use := _driver_in_use()) is not None:
-        raise CannotStartWarm(f"import {name} {use}", name)
+    if (driver_use := _driver_in_use()) is not None:
+        raise CannotStartWarm(f"import {name} {driver_use}", name)
     if threading.active_count() == 1 and _threads() > 1:
         _in_child(lambda: 0)  # libraries that support forks end their idle threads before one: OpenBLAS does
     if threading.active_count() > 1 or _threads() > 1:
@@ -280,7 +314,8 @@ def _threads() -> int:
     count = 0
     for thread in os.listdir("/proc/self/task"):  # noqa: PTH208
         with open(f"/proc/self/task/{thread}/comm") as file:
-            count += file.read() != "jemalloc_bg_thd\n"
+            if file.read() != "jemalloc_bg_thd\n":
+                count += 1
     return count
 
 
@@ -293,9 +328,9 @@ def _driver_in_use() -> str | None:
         driver = ctypes.CDLL("libcuda.so.1", mode=os.RTLD_NOLOAD)
         if driver.cuCtxGetCurrent(ctypes.byref(ctypes.c_void_p())) not in _NO_DRIVER_STATE:
             return "initializes the CUDA driver"
-    for number in os.listdir("/proc/self/fd"):  # noqa: PTH208
+    for fd in os.listdir("/proc/self/fd"):  # noqa: PTH208
         with contextlib.suppress(OSError):
-            target = os.readlink(f"/proc/self/fd/{number}")  # noqa: PTH115
+            target = os.readlink(f"/proc/self/fd/{fd}")  # noqa: PTH115
             if target.startswith(DEVICES):
                 return f"opens {target}"
     return None
@@ -318,15 +353,16 @@ class DeviceCounts:
 
     def end(self) -> None:
         for (module, name), original in self._originals.items():
-            if getattr(getattr(sys.modules.get(module), name, None), "counts", None) is self:
+            installed = getattr(sys.modules.get(module), name, None)
+            if getattr(installed, "counts", None) is self:
                 setattr(sys.modules[module], name, original)
         self._originals = {}
 
     def _diverted(self, module: str, name: str, original: Callable[[], int]) -> Callable[[], int]:
-        server = os.getpid()
+        server_pid = os.getpid()
 
         def count() -> int:
-            if os.getpid() != server:
+            if os.getpid() != server_pid:
                 return original()
             # The import now depends on these variables, so it must be seen to read them.
             key = (module, name, *map(os.environ.get, _VISIBLE))
@@ -343,12 +379,16 @@ def _in_child(function: Callable[[], int]) -> int | None:
     """Return what the function returns in a fork; None if it fails or returns a number outside of 0 to 254."""
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", DeprecationWarning)  # Python warns of the idle threads of a BLAS library
-        child = os.fork()
-    if child == 0:
-        code = 255
+        child_pid = os.fork()
+    if child_pid == 0:
+        exit_code = _CHILD_FAILED
         try:
-            code = number if 0 <= (number := int(function())) < code else code
+            result = int(function())
+            if 0 <= result < _CHILD_FAILED:
+                exit_code = result
         finally:
-            os._exit(code)
-    code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
-    return code if 0 <= code < 255 else None
+            os._exit(exit_code)
+
+    _, status = os.waitpid(child_pid, 0)
+    exit_code = os.waitstatus_to_exitcode(status)
+    return exit_code if 0 <= exit_code < _CHILD_FAILED else None

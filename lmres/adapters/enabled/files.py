@@ -58,7 +58,7 @@ ANSWER_S = 300.0
 """How long the directory may take to answer. The other ranks wait meanwhile, by default for 600 s at least."""
 _SLOW_S = 5.0
 _AGAIN_S = 1.0
-_ANEW = "or give another directory to begin again"
+_ANEW = "or use another directory to start from scratch"
 RETENTION = Retention()
 WRITING_SHARE = 0.1
 """The most of the time that a rank may spend on writing."""
@@ -99,40 +99,44 @@ def complete(copies: Sequence[Copy]) -> list[Key]:
 
 def interval(*, write_s: float, step_s: float) -> int:
     """Return how many steps lie between two saved ones: the smallest power of two that leaves enough time to write."""
-    return 1 << max(0, math.ceil(math.log2(max(write_s, 1e-6) / (WRITING_SHARE * max(step_s, 1e-6)))))
+    write_budget_per_step_s = WRITING_SHARE * max(step_s, 1e-6)
+    min_steps = max(write_s, 1e-6) / write_budget_per_step_s
+    return 1 << max(0, math.ceil(math.log2(min_steps)))
 
 
 def _in_time(directory: Place, work: Callable[[], T]) -> T:
     """Return the result of work in a directory that may never answer. Raises TimeoutError then."""
-    result = in_thread(work)
-    if not wait([result], min(_SLOW_S, ANSWER_S)).done:
-        say(f"waiting up to {ANSWER_S:g} s for {directory}")
-    if not wait([result], max(ANSWER_S - _SLOW_S, 0)).done:
-        raise TimeoutError(errno.ETIMEDOUT, f"it has not answered within {ANSWER_S:g} s")
-    return result.result()
+    future = in_thread(work)
+    if not wait([future], min(_SLOW_S, ANSWER_S)).done:
+        say(f"waiting up to {ANSWER_S:g} s for {directory} to respond")
+    if not wait([future], max(ANSWER_S - _SLOW_S, 0)).done:
+        raise TimeoutError(errno.ETIMEDOUT, f"no response within {ANSWER_S:g} s")
+    return future.result()
 
 
 def _patiently(directory: Url, work: Callable[[], T]) -> T:
     """Return the result of work in a store. After a failure that may pass, repeat it for ``ANSWER_S`` at most."""
-    end_s = time.monotonic() + ANSWER_S
-    failures = list[OSError]()
+    deadline_s = time.monotonic() + ANSWER_S
+    failures: list[OSError] = []
 
-    def repeat() -> T:
+    def retry() -> T:
         while True:
             try:
                 return work()
             except OSError as error:
-                if isinstance(error, (PermissionError, FileNotFoundError)) or time.monotonic() > end_s:
+                if isinstance(error, (PermissionError, FileNotFoundError)) or time.monotonic() > deadline_s:
                     raise
                 if not failures:
-                    say(f"{directory} may hold a state, so the program waits for it: {error}")
+                    say(f"failed to access {directory}: {error}; retrying, because it may hold a checkpoint")
                 failures.append(error)
             time.sleep(_AGAIN_S)
 
     try:
-        return _in_time(directory, repeat)
+        return _in_time(directory, retry)
     except TimeoutError as error:
-        raise (failures[-1] if failures else error) from None
+        if failures:
+            raise failures[-1] from None
+        raise error from None
 
 
 class Ranks:
@@ -155,20 +159,22 @@ class Ranks:
         """Return the values of all ranks."""
         if self.count == 1:
             return [mine]
-        found: list[Any] = [None] * self.count
-        with torch.cuda.device(self._device) if self._device.type == "cuda" else contextlib.nullcontext():
-            dist.all_gather_object(found, mine)
-        return found
+        values: list[Any] = [None] * self.count
+        device_context = torch.cuda.device(self._device) if self._device.type == "cuda" else contextlib.nullcontext()
+        with device_context:
+            dist.all_gather_object(values, mine)
+        return values
 
     def first(self, read: Callable[[], T]) -> T:
         """Return what rank 0 reads."""
-        return self.gather(read() if self.rank == 0 else None)[0]  # type: ignore[return-value]
+        value = read() if self.rank == 0 else None
+        return self.gather(value)[0]  # type: ignore[return-value]
 
     def agree(self, problem: str) -> None:
         """Raise ConfigError on all ranks if one of them has a problem."""
-        found = [f"rank {rank}: {text}" for rank, text in enumerate(self.gather(problem)) if text]
-        if found:
-            raise ConfigError(found[0])
+        problems = [f"rank {rank}: {text}" for rank, text in enumerate(self.gather(problem)) if text]
+        if problems:
+            raise ConfigError(problems[0])
 
 
 class SharedParts:
@@ -180,48 +186,52 @@ class SharedParts:
     """
 
     def __init__(self, directory: Place, rank: int, beginnings: Sequence[Hashable]) -> None:
-        sharing = sharing_ranks(dict(enumerate(beginnings)))
+        writer_by_rank = sharing_ranks(dict(enumerate(beginnings)))
         self._directory = directory
         self._rank = rank
-        self._writer = sharing.get(rank)
-        self._is_writer = rank in sharing.values()
+        self._writer = writer_by_rank.get(rank)
+        self._is_writer = rank in writer_by_rank.values()
 
     @contextlib.contextmanager
     def writing(self, key: Key, shared_bytes: int) -> Iterator[None]:
         """Let the replicas of this rank wait meanwhile."""
-        path = self._mark(key, self._rank)
-        is_marked = False
+        marker = self._mark(key, self._rank)
+        has_marker = False
         if self._is_writer and shared_bytes >= LEAST_BYTES:
             with contextlib.suppress(DurableError):  # the write of the state reports it
-                write.mark(self._directory, RUN, key, path.name)
-                is_marked = True
+                write.mark(self._directory, RUN, key, marker.name)
+                has_marker = True
         try:
             yield
         finally:
-            if is_marked:
-                storage_of(path).remove(path)
+            if has_marker:
+                storage_of(marker).remove(marker)
 
     def writer_of(self, copy: Copy, within_s: float) -> int | None:
         """Return the rank whose files have the shared part of this snapshot. None: this rank must write it."""
         if self._writer is None or copy.shared.length < LEAST_BYTES:
             return None
-        theirs = self._wait_for(copy.key, self._writer, within_s)
-        if theirs is not None and theirs.shared != copy.shared:
+        writer_copy = self._wait_for(copy.key, self._writer, within_s)
+        if writer_copy is None:
+            return None
+        if writer_copy.shared != copy.shared:
             self._writer = None  # as with ZeRO or local SGD: waiting would only delay each step's files
-        return None if theirs is None else self._writer
+        return self._writer
 
     def _wait_for(self, key: Key, writer: int, within_s: float) -> Copy | None:
-        began_s = time.monotonic()
-        has_begun = False
+        start_s = time.monotonic()
+        has_started = False
         while not hasattr(sys, "last_value"):  # else an exception has ended the program, and the writer may be dead
             if _exists(self._mark(key, writer)):
-                has_begun = True
+                has_started = True
             else:
-                found = layout.scan(self._directory, RUN, [writer], key)
-                if found.copies or found.unlisted or has_begun:
-                    return next(iter(found.copies), None)
-            waited_s = time.monotonic() - began_s
-            if waited_s > (within_s if has_begun else BEGIN_S):
+                scan = layout.scan(self._directory, RUN, [writer], key)
+                if scan.copies or scan.unlisted or has_started:
+                    return next(iter(scan.copies), None)
+
+            waited_s = time.monotonic() - start_s
+            limit_s = within_s if has_started else BEGIN_S
+            if waited_s > limit_s:
                 break
             time.sleep(max(waited_s / 8, _LEAST_PAUSE_S))
         return None
@@ -266,6 +276,7 @@ class StateFiles:
         self._asked_s = -math.inf
         self._listed: Sequence[Copy] = ()
         self._shared = SharedParts(directory, ranks.rank, ())
+
         self._check_directory()
         if isinstance(directory, Url):
             # The back ends need thread pools, and Python closes those before it waits for the last state. Only this
@@ -279,87 +290,95 @@ class StateFiles:
     def _check_directory(self) -> None:
         """Check that no other program saves its state here, and that all ranks see the same directory."""
         problem = ""
-        mark = ""
+        token = ""
         folder = self._folder
         if self.ranks.rank == 0:
             try:
                 if isinstance(folder, Url):
-                    mark = self._claim_url(folder)
+                    token = self._claim_url(folder)
                 else:
-                    mark = _in_time(self._directory, lambda: self._claim_folder(folder))
+                    token = _in_time(self._directory, lambda: self._claim_folder(folder))
             except BlockingIOError:
-                problem = f"another program saves its state in {self._directory}: give each program its own directory"
+                problem = (
+                    f"another program is saving checkpoints in {self._directory}: give each program its own directory"
+                )
             except OSError as error:
                 if error.errno not in (errno.ENOSPC, errno.EDQUOT):  # a full disk does not keep a program from training
-                    problem = f"no state can be saved in {self._directory}: {error.strerror or error}"
+                    problem = f"cannot save checkpoints in {self._directory}: {error.strerror or error}"
         self.ranks.agree(problem)
-        self._mark = self.ranks.first(lambda: mark)
+
+        self._mark = self.ranks.first(lambda: token)
         if self._mark and self.ranks.rank:
             try:
                 if isinstance(folder, Url):
-                    seen = _patiently(folder, self._read_mark)
+                    visible_token = _patiently(folder, self._read_mark)
                 else:
-                    seen = self._read_mark()
-                if seen != self._mark:
-                    problem = f"{self._directory} is not the directory of rank 0: all ranks must share it"
+                    visible_token = self._read_mark()
+                if visible_token != self._mark:
+                    problem = f"{self._directory} is not the same directory as on rank 0: all ranks must share it"
             except OSError as error:
                 problem = f"{self._directory} cannot be read, and all ranks must share it: {error.strerror or error}"
         self.ranks.agree(problem)
 
     def _claim_url(self, folder: Url) -> str:
         """Write a new mark and return it; none if the store takes no file at present. A full one may not say so."""
-        mark = secrets.token_hex(16)
+        token = secrets.token_hex(16)
         _patiently(folder, lambda: storage_of(folder).list(folder))  # first: a write may create a mistyped bucket
         try:
-            storage_of(folder).put(folder / LOCK_NAME, mark.encode())
+            storage_of(folder).put(folder / LOCK_NAME, token.encode())
         except PermissionError:
             raise
         except OSError as error:
             self._report(error)
             return ""
-        return mark
+        return token
 
     def _claim_folder(self, folder: Path) -> str:
         """Lock the folder until this process ends, and return the new mark in the lock's file. Raises OSError."""
-        mark = secrets.token_hex(16)
+        token = secrets.token_hex(16)
         folder.mkdir(parents=True, exist_ok=True)
         try:
             if mount.probe(folder).renames:
                 self._lock = (folder / LOCK_NAME).open("a")
                 self._wait_for(lambda: fcntl.lockf(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB))
                 self._lock.truncate(0)
-                self._lock.write(mark)
+                self._lock.write(token)
                 self._lock.flush()
                 mount.sync(self._lock.fileno())
-                return mark
+                return token
         except OSError as error:
             if error.errno not in mount.NOT_OFFERED:
                 raise
+
         # A file in a mounted bucket cannot be changed, and others see it only when it is closed. So the lock is on the
         # folder, and holds only on this host.
-        opened = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        held = contextlib.ExitStack()
-        held.callback(os.close, opened)
-        os.register_at_fork(after_in_child=held.close)  # a loader's process that outlives this one must not keep it
+        folder_fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        cleanup = contextlib.ExitStack()
+        cleanup.callback(os.close, folder_fd)
+        os.register_at_fork(after_in_child=cleanup.close)  # a loader's process that outlives this one must not keep it
         try:
-            self._wait_for(lambda: fcntl.flock(opened, fcntl.LOCK_EX | fcntl.LOCK_NB))
+            self._wait_for(lambda: fcntl.flock(folder_fd, fcntl.LOCK_EX | fcntl.LOCK_NB))
         except OSError as error:
             if error.errno not in mount.NOT_OFFERED:
                 raise
-        say(f"{self._directory} cannot be locked for all hosts: take care that no other program saves its state there")
+
+        say(f"{self._directory} cannot be locked across hosts: make sure that no other program saves checkpoints there")
         (folder / LOCK_NAME).unlink(missing_ok=True)
-        mount.create(folder / LOCK_NAME, mark.encode())
-        return mark
+        mount.create(folder / LOCK_NAME, token.encode())
+        return token
 
     def _wait_for(self, lock: Callable[[], None]) -> None:
-        end_s = time.monotonic() + LOCK_S
+        deadline_s = time.monotonic() + LOCK_S
         while True:
             try:
                 return lock()
             except BlockingIOError:
-                if time.monotonic() > end_s:
+                if time.monotonic() > deadline_s:
                     raise
-                say(f"another program saves its state in {self._directory}: waiting up to {LOCK_S:g} s for its end")
+                say(
+                    f"another program is saving checkpoints in {self._directory}:"
+                    f" waiting up to {LOCK_S:g} s for it to exit"
+                )
                 time.sleep(0.1)
 
     def _read_mark(self) -> str:
@@ -379,36 +398,41 @@ class StateFiles:
         can be restored, and if files cannot be read.
         """
         ranks = self.ranks
-        listed = ranks.first(self._list)
-        if listed.unlisted:
-            raise ConfigError(f"{listed.unlisted}. It may hold a state: start the program again when it can be read")
-        if listed.unreadable:
-            raise ConfigError(f"{listed.unreadable}, {_ANEW}")
-        copies = listed.copies
+        scan = ranks.first(self._list)
+        if scan.unlisted:
+            raise ConfigError(f"{scan.unlisted}. It may hold a checkpoint: restart the program once it is readable")
+        if scan.unreadable:
+            raise ConfigError(f"{scan.unreadable}, {_ANEW}")
+
+        copies = scan.copies
         self._listed = copies
-        other = next((copy.topology for copy in copies if copy.topology != _topology(copy.world_size)), None)
-        if other is not None:
+        foreign_topology = next((copy.topology for copy in copies if copy.topology != _topology(copy.world_size)), None)
+        if foreign_topology is not None:
             raise ConfigError(
-                f"{self._directory} has the state of {other}, which lmres.enable has not written, and this program has"
-                f" {counted(ranks.count, 'rank')}: give another directory"
+                f"{self._directory} holds a checkpoint of {foreign_topology} that lmres.enable did not write"
+                f" (this program has {counted(ranks.count, 'rank')}): use another directory"
             )
+
         self.starts = max((copy.origin for copy in copies), default=0)
         self._history = self.starts + 1
         donors = {copy.key: copy for copy in copies if copy.rank == donor_of(ranks.rank, copy.world_size)}
-        failed: list[Damage] = []
+        failures: list[Damage] = []
         restored = None
         for key in complete(copies):
-            if (damage := self._restore(donors[key], put)) is None:
+            damage = self._restore(donors[key], put)
+            if damage is None:
                 restored = donors[key]
                 break
-            failed.append(damage)
-        if restored is None and failed:
-            raise ConfigError(f"{explain(failed, 'No older step can be restored')}, {_ANEW}")
-        if restored is None and listed.damaged:
-            raise ConfigError(f"No step can be restored: {listed.damaged}, {_ANEW}")
+            failures.append(damage)
+        if restored is None and failures:
+            raise ConfigError(f"{explain(failures, 'No older step can be restored')}, {_ANEW}")
+        if restored is None and scan.damaged:
+            raise ConfigError(f"No step can be restored: {scan.damaged}, {_ANEW}")
+
         step = 0 if restored is None else restored.step
-        for line in skipped([*failed, *listed.damage], step) if ranks.rank == 0 else ():
-            say(line)
+        if ranks.rank == 0:
+            for line in skipped([*failures, *scan.damage], step):
+                say(line)
         if restored is not None:
             self._history = restored.root
             if ranks.rank == 0:
@@ -418,53 +442,59 @@ class StateFiles:
 
     def _restore(self, copy: Copy, put: Callable[[FoundState], None]) -> Damage | None:
         """Return the damage that any rank has found. Raises ConfigError if the step fails but may be intact."""
-        found: list[FoundState] = []
-        stages: list[Callable[[], None]] = [lambda: found.append(self._read(copy)), lambda: put(found[0])]
-        for work in stages:  # no rank changes its model before all have read
-            mine = None
+        loaded: list[FoundState] = []
+        stages: list[Callable[[], None]] = [lambda: loaded.append(self._read(copy)), lambda: put(loaded[0])]
+        for stage in stages:  # no rank changes its model before all have read
+            local_damage = None
             refusal = ""
             try:
-                work()
+                stage()
             except ReshardRefused as error:
                 refusal = str(error)
             except LmresError as error:
                 folder = layout.step_folder(self._folder, copy.key)
                 problem = f"(step {copy.step} of rank {copy.rank}) cannot be restored: {error}"
-                mine = Damage(file=str(folder), problem=problem, step=copy.step)
+                local_damage = Damage(file=str(folder), problem=problem, step=copy.step)
                 if isinstance(error, DamagedFile):
-                    mine = error.damage
+                    local_damage = error.damage
                 # An older step is taken only if the files are proven to be wrong.
                 if not isinstance(error, (DurableError, StateError)) or isinstance(error.__cause__, OSError):
-                    is_other = found and isinstance(error, CaptureError)
-                    if is_other:
-                        remedy = "Start the program"
+                    if loaded and isinstance(error, CaptureError):
+                        remedy = "Run the program that wrote it"
                     else:
-                        remedy = "Make it readable, use the lmres"
-                    refusal = f"{mine}. No other step is tried. {remedy} that wrote it, {_ANEW}"
+                        remedy = "Make it readable, use the lmres version that wrote it"
+                    refusal = f"{local_damage}. No other step is tried. {remedy}, {_ANEW}"
+
             self.ranks.agree(refusal)
-            if damage := next(filter(None, self.ranks.gather(mine)), None):
+            damage = next(filter(None, self.ranks.gather(local_damage)), None)
+            if damage:
                 return damage
         return None
 
     def _list(self) -> layout.Scanned:
         """Read the directory, again and again if that fails, for ``ANSWER_S`` at most."""
-        end_s = time.monotonic() + ANSWER_S
-        found = layout.Scanned(unlisted=f"{self._directory} has not answered within {ANSWER_S:g} s")
+        deadline_s = time.monotonic() + ANSWER_S
+        scan = layout.Scanned(unlisted=f"{self._directory} did not respond within {ANSWER_S:g} s")
 
-        def read() -> None:
-            nonlocal found
-            while (found := layout.scan(self._directory, RUN)).unlisted and time.monotonic() < end_s:
+        def scan_until_listed() -> None:
+            nonlocal scan
+            while True:
+                scan = layout.scan(self._directory, RUN)
+                if not scan.unlisted or time.monotonic() >= deadline_s:
+                    return
                 time.sleep(_AGAIN_S)
 
-        with contextlib.suppress(TimeoutError):  # ``found`` says so
-            _in_time(self._directory, read)
-        return found
+        with contextlib.suppress(TimeoutError):  # ``scan`` says so
+            _in_time(self._directory, scan_until_listed)
+        return scan
 
     def _read(self, copy: Copy) -> FoundState:
         parts = self.memory(copy.shared.length, copy.own.length)
-        holders = (each for each in (copy, *self._listed) if (each.key, each.shared) == (copy.key, copy.shared))
-        for name, holder in (("shared", next(each for each in holders if "shared" in each.has)), ("own", copy)):
-            layout.read_part(self._directory, RUN, holder, name, parts[name])
+        replicas = (other for other in (copy, *self._listed) if other.key == copy.key and other.shared == copy.shared)
+        shared_holder = next(replica for replica in replicas if "shared" in replica.has)
+        layout.read_part(self._directory, RUN, shared_holder, "shared", parts["shared"])
+        layout.read_part(self._directory, RUN, copy, "own", parts["own"])
+
         loaded = read(parts["own"][: copy.own.length], parts["shared"][: copy.shared.length])
         if copy.world_size == self.ranks.count:
             return FoundState(loaded, None)
@@ -492,8 +522,9 @@ class StateFiles:
 
         If it asks more often than a slow store writes, each rank would save other steps. Then the interval decides.
         """
-        before_s, self._asked_s = self._asked_s, time.monotonic()
-        if isinstance(self._directory, Url) and self.write_s > max(self._turn_s, self._asked_s - before_s):
+        previous_request_s = self._asked_s
+        self._asked_s = time.monotonic()
+        if isinstance(self._directory, Url) and self.write_s > max(self._turn_s, self._asked_s - previous_request_s):
             self._say_slow()
             return False
         return True
@@ -501,8 +532,8 @@ class StateFiles:
     def wait_for_turn(self) -> bool:
         """Wait until the last state is written. Return False instead if a store is slow or has failed."""
         if isinstance(self._directory, Url) and self._writing is not None:
-            left_s = 0 if self._problem else max(self._turn_ends_s - time.monotonic(), 0)
-            if not wait([self._writing], left_s).done:
+            remaining_s = 0 if self._problem else max(self._turn_ends_s - time.monotonic(), 0)
+            if not wait([self._writing], remaining_s).done:
                 self._say_slow()
                 return False
         self.wait()
@@ -536,7 +567,7 @@ class StateFiles:
         self._writing = self._thread.submit(self._write, step)
 
     def _write(self, step: int) -> None:
-        began_s = time.monotonic()
+        start_s = time.monotonic()
         try:
             with self._shared.writing(Key(step, self.starts + 1), self._lengths["shared"]):
                 self._write_files(step)
@@ -546,12 +577,14 @@ class StateFiles:
         except Exception as error:
             self._report(error)
             # The time until a store is given up says nothing about a write, and the next try must not wait for it.
-            self.write_s = max(self.write_s, min(time.monotonic() - began_s, _FAILED_WRITE_S))
+            self.write_s = max(self.write_s, min(time.monotonic() - start_s, _FAILED_WRITE_S))
             return
+
         if self._problem:
-            say(f"the state is saved again, from step {step} on")
-        before_s, self._took_s = self._took_s, time.monotonic() - began_s
-        self.write_s = min(before_s, self._took_s)
+            say(f"saved the checkpoint of step {step}; checkpointing works again")
+        previous_duration_s = self._took_s
+        self._took_s = time.monotonic() - start_s
+        self.write_s = min(previous_duration_s, self._took_s)
         self._problem = ""
 
     def _write_files(self, step: int) -> None:
@@ -572,21 +605,24 @@ class StateFiles:
             topology=_topology(self.ranks.count),
             history=self._history,
         )
+
         fds = {name: segment.fd for name, segment in self._memory.items()}
-        if (writer := self._shared.writer_of(copy, self._turn_s)) is not None:
+        writer = self._shared.writer_of(copy, self._turn_s)
+        if writer is not None:
             copy = copy.for_files([copy.rank])
         if isinstance(self._folder, Url) and step == self._last_written:  # again, after an outer loop's round
             manifest = layout.step_folder(self._folder, copy.key) / layout.manifest_name(copy.rank)
             storage_of(manifest).remove(manifest)  # it must not stand beside other bytes
         self._last_written = step
         to_write = [SnapshotToWrite(copy, fds, writer)]
-        WriteJob(
+        job = WriteJob(
             ENABLED, self._directory, RUN, copy.key, to_write, retention=RETENTION, may_remove=self._may_remove
-        ).run()
+        )
+        job.run()
 
     def _report(self, error: Exception) -> None:
         if not self._problem:
-            say(f"the state cannot be saved, and training continues: {error}")
+            say(f"failed to save a checkpoint: {error}; training continues, and saving is retried at a later step")
         self._problem = str(error)
 
     def _may_remove(self) -> bool:
@@ -594,7 +630,9 @@ class StateFiles:
         if isinstance(self._folder, Url) and self._mark:
             with contextlib.suppress(OSError):  # a store that cannot be read loses no step either
                 if self._read_mark() not in ("", self._mark):
-                    directory = self._directory
-                    say(f"another program now saves its state in {directory} too: give each program its own directory")
+                    say(
+                        f"another program is now also saving checkpoints in {self._directory}:"
+                        " give each program its own directory"
+                    )
                     return False
         return True

@@ -55,35 +55,48 @@ def enable(
     for index in range(len(optimizers)):
         while not hasattr(optimizers[index], "_optimizer_step_pre_hooks"):  # Accelerate's wrapper has no hooks
             optimizers[index] = optimizers[index].optimizer
+
     worker = attached.current()
     if worker is not None and worker.attachment is not None:
         worker.attachment.start_at_step()
         return Session(worker)
     if Session.enabled is not None:
-        raise ValueError("lmres.enable was already called: name all models and optimizers in one call")
-    place = place_of(paths.directory(directory, what="lmres.enable: directory"))
+        raise ValueError("lmres.enable was already called: pass all models and optimizers in one call")
+
+    location = place_of(paths.directory(directory, what="lmres.enable: directory"))
     builtin.register()
-    parameter = next((p for each in models for p in each.parameters()), torch.empty(0))
-    Session.enabled = session = EnabledSession(models, optimizers, StateFiles(place, Ranks(parameter.device)))
+    parameters = (parameter for module in models for parameter in module.parameters())
+    device = next(parameters, torch.empty(0)).device
+    session = EnabledSession(models, optimizers, StateFiles(location, Ranks(device)))
+    Session.enabled = session
     os.register_at_fork(after_in_child=session.detach)
     return session
 
 
 def _all_of(kind: type[T], name: str, given: object) -> tuple[T, ...]:
-    found = (given,) if isinstance(given, kind) else tuple(given) if isinstance(given, (list, tuple)) else ()
-    if not found or not all(isinstance(each, kind) for each in found):
+    items: tuple[T, ...] = ()
+    if isinstance(given, kind):
+        items = (given,)
+    elif isinstance(given, (list, tuple)):
+        items = tuple(given)
+    if not items or not all(isinstance(item, kind) for item in items):
         raise TypeError(f"{name}: expected {kind.__name__} or a list of them, found {given!r:.80}")
-    return found
+    return items
+
+
+def _contains_ddp(model: torch.nn.Module) -> bool:
+    return any(isinstance(module, DistributedDataParallel) for module in model.modules())
 
 
 def _with_shared_gradients(snapshot: CollectedState, *, is_ddp: bool) -> CollectedState:
     """Move the gradients that DDP or HSDP has made equal on replicas to the shared part. Many loops still have them at
     the end of a round, and they are as large as the model."""
-    notes = snapshot.meta["changing_items"]
-    names = {item for item in snapshot.meta["grads"].values() if isinstance(item, str)}
-    moved = {name for name in names if is_ddp or "shard" in notes.get(name, ())}
-    shared = (*snapshot.shared, *(replace(item, is_fleeting=True) for item in snapshot.own if item.name in moved))
-    return replace(snapshot, shared=shared, own=tuple(item for item in snapshot.own if item.name not in moved))
+    item_metadata = snapshot.meta["changing_items"]
+    gradient_names = {item for item in snapshot.meta["grads"].values() if isinstance(item, str)}
+    shared_names = {name for name in gradient_names if is_ddp or "shard" in item_metadata.get(name, ())}
+    gradients = (replace(item, is_fleeting=True) for item in snapshot.own if item.name in shared_names)
+    rank_local = tuple(item for item in snapshot.own if item.name not in shared_names)
+    return replace(snapshot, shared=(*snapshot.shared, *gradients), own=rank_local)
 
 
 def watch_round(tracing: Tracing, ended: Callable[[], None]) -> None:
@@ -103,23 +116,29 @@ def watch_round(tracing: Tracing, ended: Callable[[], None]) -> None:
     and not at all in the last round. It is not called after ``break`` either.
     """
 
-    def follow(frame: FrameType) -> tuple[OnEvent, bool] | None:
-        if str(frame.f_globals.get("__name__")).partition(".")[0] in ("torch", "lmres"):
+    def trace_frame(frame: FrameType) -> tuple[OnEvent, bool] | None:
+        package, _, _ = str(frame.f_globals.get("__name__")).partition(".")
+        if package in ("torch", "lmres"):
             return None
-        call_at = frame.f_lasti
+        call_offset = frame.f_lasti
         is_after_call = True
 
         def on_event(frame: FrameType, event: str) -> None:
             nonlocal is_after_call
-            if event == "line":
-                was_after_call = is_after_call
-                is_after_call = frame.f_lasti > call_at
-                if not is_after_call:
-                    ended() if was_after_call else tracing.stop()
+            if event != "line":
+                return
+            was_after_call = is_after_call
+            is_after_call = frame.f_lasti > call_offset
+            if is_after_call:
+                return
+            if was_after_call:
+                ended()
+            else:
+                tracing.stop()
 
         return on_event, False
 
-    tracing.start(follow)
+    tracing.start(trace_frame)
 
 
 class EnabledSession(Session):
@@ -132,7 +151,7 @@ class EnabledSession(Session):
         self._state = TrainingState(roots=tuple(models), optimizers=tuple(optimizers))
         self._added: dict[str, object] = {}
         self._files = files
-        self._is_ddp = all(any(isinstance(m, DistributedDataParallel) for m in each.modules()) for each in models)
+        self._is_ddp = all(_contains_ddp(model) for model in models)
         self._tracing = Tracing()
         self._collector = Collector()
         self._copier = Copier()
@@ -142,39 +161,47 @@ class EnabledSession(Session):
         self._found: FoundState | None = None
         self._own: list[Callable[[], object]] = []
         """What sets the random generators that are not restored."""
-        self._resume_step = self._step = self._restore()
+
+        self._resume_step = self._restore()
+        self._step = self._resume_step
         if files.ranks.count > 1:
             try:
-                beginning = fingerprint(models)
+                replica_key = fingerprint(models)
             except CaptureError:  # the first capture reports it
-                beginning = files.ranks.rank
-            files.find_replicas(beginning)
-        self._last = (self._step, time.monotonic())
-        """The step that was captured last, and when."""
+                replica_key = files.ranks.rank
+            files.find_replicas(replica_key)
+
+        self._last_capture_step = self._step
+        self._last_capture_s = time.monotonic()
         self._is_on = True
         self._install(optimizers)
 
     def _restore(self) -> int:
         ranks = self._files.ranks
-        before = generators.states({})
+        initial_rng_states = generators.states({})
 
-        def put(found: FoundState) -> None:
-            self._found = found
+        def apply_checkpoint(checkpoint: FoundState) -> None:
+            self._found = checkpoint
             self._put(self._state)
 
-        step = self._files.load(put)
+        step = self._files.load(apply_checkpoint)
         if self._found is None:
             return 0
+
         if ranks.rank == 0:
-            say(f"the state of step {step} is restored")
+            say(f"restored the checkpoint of step {step}")
         resharding = self._found.resharding
         if resharding is not None and resharding.count > resharding.old_count:
             # An added rank must not repeat the numbers of its donor, unless the program has seeded both alike.
-            mine = generators.digests(before)
-            donors = ranks.gather(mine)[donor_of(ranks.rank, resharding.old_count)]
-            self._own = [again for name, (_, again) in before.items() if not generators.began_alike(name, mine, donors)]
-            for again in self._own:
-                again()
+            local_digests = generators.digests(initial_rng_states)
+            donor_digests = ranks.gather(local_digests)[donor_of(ranks.rank, resharding.old_count)]
+            self._own = [
+                reset_rng
+                for name, (_, reset_rng) in initial_rng_states.items()
+                if not generators.began_alike(name, local_digests, donor_digests)
+            ]
+            for reset_rng in self._own:
+                reset_rng()
         if resharding is not None and ranks.rank == 0:
             say(f"{resharding.meaning()}. The learning rate is not scaled, and follows its schedule")
         return step
@@ -183,25 +210,26 @@ class EnabledSession(Session):
         """Restore the objects in ``state``, and the random generators. Raises what ``restore.apply`` does."""
         assert self._found is not None
         loaded, resharding = self._found
-        only = {kind: loaded.meta[kind] if getattr(state, kind) else [] for kind in _KINDS}
-        only["states"] = [pair for pair in loaded.meta["states"] if pair[0] in state.states]
-        for note in restore.apply(state, replace(loaded, meta={**loaded.meta, **only}), resharding=resharding):
-            say(note)
-        for again in self._own:
-            again()
+        selected_meta = {kind: loaded.meta[kind] if getattr(state, kind) else [] for kind in _KINDS}
+        selected_meta["states"] = [(name, value) for name, value in loaded.meta["states"] if name in state.states]
+        selected = replace(loaded, meta={**loaded.meta, **selected_meta})
+        for warning in restore.apply(state, selected, resharding=resharding):
+            say(warning)
+        for reset_rng in self._own:
+            reset_rng()
 
     def _install(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
         """Install the hooks. The last optimizer counts the steps."""
-        counted = optimizers[-1]
+        last_optimizer = optimizers[-1]
         for optimizer in optimizers:
             optimizer.register_step_pre_hook(self._before_step)
-        counted.register_step_post_hook(self._after_step)
+        last_optimizer.register_step_post_hook(self._after_step)
         original = torch.amp.GradScaler.step
 
         def step(scaler: torch.amp.GradScaler, optimizer: object, *args: object, **kwargs: object) -> object:
-            before = self._step
+            previous_step = self._step
             result = original(scaler, optimizer, *args, **kwargs)
-            if optimizer is counted and self._step == before:
+            if optimizer is last_optimizer and self._step == previous_step:
                 self._after_step()  # the scaler has skipped this step, but the program's loop counts it
             return result
 
@@ -243,7 +271,7 @@ class EnabledSession(Session):
         if name in dict(self._found.loaded.meta["states"]):
             self._put(TrainingState(states={name: obj}))
         else:
-            say(f"the state of step {self._resume_step} has no {name!r}, so this object is not restored")
+            say(f"the checkpoint of step {self._resume_step} has no {name!r}, so this object is not restored")
 
     def checkpoint(self) -> None:
         """Save the state after the next optimizer step, at the end of its round. Call this in the same step on all
@@ -268,21 +296,22 @@ class EnabledSession(Session):
             pass_on(error)
             self._is_on = False
             self._tracing.stop()
-            say(f"no more states are saved, and training continues: {error}")
+            say(f"checkpointing failed: {error}; training continues, but no more checkpoints will be saved")
 
     def _after_step(self, *_: object) -> None:
         self._step += 1
         self._guarded(self._watch_if_due)
 
     def _watch_if_due(self) -> None:
-        self._capture_now = self._capture_now and self._files.takes_request()
+        if self._capture_now:
+            self._capture_now = self._files.takes_request()
         if not self._capture_now:
             if self._pending is not None or self._files.is_writing:
                 return
-            step, at_s = self._last
-            step_s = (time.monotonic() - at_s) / (self._step - step)
+            step_s = (time.monotonic() - self._last_capture_s) / (self._step - self._last_capture_step)
             if self._step % interval(write_s=self._files.write_s, step_s=step_s):
                 return
+
         self._has_ended = False
         watch_round(self._tracing, lambda: self._guarded(self._capture))
 
@@ -296,28 +325,35 @@ class EnabledSession(Session):
         if not self._files.wait_for_turn():
             self._capture_now = False
             return
+
         snapshot = self._collector.collect(replace(self._state, states=self._added))
         snapshot = _with_shared_gradients(snapshot, is_ddp=self._is_ddp)
         layout = plan_layout(snapshot)
         memory = self._files.memory(layout.shared_bytes, layout.own_bytes, before_growing=self._make_room)
         self._pending = self._copier.start(snapshot, layout, shared=memory["shared"], own=memory["own"])
-        self._last = (self._step, time.monotonic())
+        self._last_capture_step = self._step
+        self._last_capture_s = time.monotonic()
         if self._capture_now:  # the program may end its loop now
             self._capture_now = False
             self._hand_over(waits=True)
 
     def _make_room(self, size: int) -> None:
         self._copier.forget()
-        room = host_room(0, MEMORY_FRACTION)
-        if not room.fits(size):
-            raise MemoryRefused(f"a copy of the state needs {size} bytes of memory, and only {room.limit} may be used")
+        budget = host_room(0, MEMORY_FRACTION)
+        if not budget.fits(size):
+            raise MemoryRefused(
+                f"a copy of the state needs {size} bytes of memory, and only {budget.limit} may be used"
+            )
 
     def _before_step(self, optimizer: object, *_: object) -> None:
         self._guarded(self._hand_over)
         if optimizer is self._state.optimizers[-1] and self._tracing.is_on:
             self._tracing.stop()
             if not self._has_ended:
-                say("no state is saved: optimizer.step() must be called in a for or while loop with lines of its own")
+                say(
+                    "no checkpoint is saved: optimizer.step() must be called in a for or while loop"
+                    " whose body starts on its own line"
+                )
 
     def _hand_over(self, *, waits: bool = False) -> None:
         """Wait until the parameters may change, or for the whole copy. If the copy is finished, let it be written."""
@@ -327,9 +363,10 @@ class EnabledSession(Session):
         pending.before_step()
         if not waits and not pending.done:  # a copy from a device may end later
             return
+
         self._pending = None
-        copied = pending.finish()
-        if not copied.finite and has_nan(self._state.roots):  # infinity alone may be a mask
-            say("a parameter is NaN: such states are not saved")
-        elif not copied.torn:
-            self._files.write(self._last[0])
+        copy_result = pending.finish()
+        if not copy_result.finite and has_nan(self._state.roots):  # infinity alone may be a mask
+            say("a parameter is NaN; skipping checkpoints while the model contains NaN")
+        elif not copy_result.torn:
+            self._files.write(self._last_capture_step)

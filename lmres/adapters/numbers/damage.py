@@ -40,8 +40,10 @@ class _GracePeriod:
     began_s: float = field(default_factory=time.monotonic)
 
     def is_over(self, steps: int, least_steps: int = LEAST_STEPS) -> bool:
-        passed = steps - self.began
-        return passed >= GRACE_STEPS or (passed >= least_steps and time.monotonic() - self.began_s > GRACE_S)
+        elapsed_steps = steps - self.began
+        return elapsed_steps >= GRACE_STEPS or (
+            elapsed_steps >= least_steps and time.monotonic() - self.began_s > GRACE_S
+        )
 
 
 @dataclass(slots=True, kw_only=True)
@@ -132,29 +134,31 @@ class DamageWatch:
 
     def saw_loss(self, steps: int, loss: float) -> None:
         """Note the sum of the losses since the last update. ``steps``: the completed steps at its last backward."""
-        is_first = self.is_loss_finite is None
+        is_first_loss = self.is_loss_finite is None
         self._backward = steps
         self.is_loss_finite = math.isfinite(loss)
-        initial = [finding for finding in self._initial if finding.has_nan]
+        initial_nans = [finding for finding in self._initial if finding.has_nan]
         self._initial = []
         if self.is_loss_finite:
             return
+
         if self._suspicion is not None:
             self._suspicion.harmless = None
         elif self._policy != "report":
             ranks.note_bad_loss(steps)
         self._suspect(steps - 1)  # the update before may have caused it
-        if initial:
-            self._inspector.revoke(initial)
+        if initial_nans:
+            self._inspector.revoke(initial_nans)
             self._was_initial_revoked = True
             self.saw_values(steps - 1, max(1, steps))
-            if is_first and steps > self.finite_step:
+            if is_first_loss and steps > self.finite_step:
                 self.recovery.expect_nan()  # a replica has got this state from one that trains on with it
 
     def saw_values(self, since: int, step: int) -> None:
         """Note that values were not finite after ``step``, and were still sound after the step ``since``."""
         suspicion = self._suspect(since)
-        suspicion.step = suspicion.step or step
+        if not suspicion.step:
+            suspicion.step = step
 
     def saw_finite_step(self) -> None:
         """Note a step with a finite loss and a finite sample. That ends a suspicion that rests on a loss alone."""
@@ -186,12 +190,14 @@ class DamageWatch:
         """Review the tensors from which the newest loss was computed, unless that loss is not finite."""
         if self.is_loss_finite is False:
             return
+
         findings = self.review()
         suspicion = self._suspicion
         if not findings:
             self._clear()
         elif suspicion is not None and self._policy == "auto" and self.is_loss_finite:
-            suspicion.harmless = suspicion.harmless or _GracePeriod(self._steps())
+            if suspicion.harmless is None:
+                suspicion.harmless = _GracePeriod(self._steps())
             if suspicion.harmless.is_over(self._steps()):
                 self._accept_late(findings)
 
@@ -203,10 +209,11 @@ class DamageWatch:
         if not findings:
             self._clear()
             return
+
         steps = self._steps()
-        backward = self._backward - (steps - made)
+        backward_step = self._backward - (steps - made)
         grace = _GracePeriod(steps)
-        self._suspicion = _Suspicion(since=made - 1, backward=backward, grace=grace, step=made, is_exact=True)
+        self._suspicion = _Suspicion(since=made - 1, backward=backward_step, grace=grace, step=made, is_exact=True)
         may_be_harmless = self._policy == "auto" or all(map(self._is_harmless, findings))
         if self.is_loss_finite is False or not may_be_harmless:  # otherwise the next loss decides
             self._answer(self._suspicion, findings)
@@ -222,11 +229,12 @@ class DamageWatch:
             return
         if self.recovery.is_awaited and not self.recovery.is_overdue:
             return
+
         findings = self.review()
         if not findings:
             self._clear()
         elif self.recovery.is_awaited:
-            self.found = self.recovery.give_up("after the time allowed (recovery.nonfinite_timeout_s)")
+            self.found = self.recovery.give_up("after the timeout (recovery.nonfinite_timeout_s)")
         else:
             self._answer(suspicion, findings)
 
@@ -245,31 +253,37 @@ class DamageWatch:
         """Return whether one finite loss is enough to accept a finding."""
         if finding.may_be_mask or self._was_initial_revoked:
             return True
-        is_state = finding.role not in (PARAMETER, VARIANCE)
-        return is_state and not self.finite_step and not finding.has_nan
+        is_optimizer_state = finding.role not in (PARAMETER, VARIANCE)
+        return is_optimizer_state and not self.finite_step and not finding.has_nan
 
     def _accept_late(self, findings: Sequence[Finding]) -> None:
         step = self.first_bad_step
         self._inspector.accept(findings)
         if self.finite_step:
-            detail = f"{findings[0].name} has not been finite since step {step}, but the loss is. Training goes on"
+            detail = (
+                f"{findings[0].name} has had NaN or infinite values since step {step}, but the loss is finite."
+                " Training continues"
+            )
             self._report.send(BadNumbers(Trouble(kind="nonfinite", since=self.finite_step, step=step), detail))
         self._clear()
 
     def _answer(self, suspicion: _Suspicion, findings: Sequence[Finding]) -> None:
         """Stop the worker for this damage, or leave it to the program."""
-        first = next((finding for finding in findings if finding.has_nan), findings[0])
+        primary = next((finding for finding in findings if finding.has_nan), findings[0])
         step = suspicion.step or self._steps()
-        named = ranks.with_bad_loss(suspicion.backward)
+        bad_loss_ranks = ranks.with_bad_loss(suspicion.backward)
         detail = f"in step {step} " if suspicion.step else f"by step {step} "
-        if named:
-            detail += f"the loss was not finite on {consensus.ranks(named)}, and {first.name} became NaN or infinite"
+        if bad_loss_ranks:
+            where = consensus.ranks(bad_loss_ranks)
+            detail += f"the loss was not finite on {where}, and {primary.name} became NaN or infinite"
         else:
-            detail += f"{first.name} became NaN or infinite on rank {ranks.own()}"
-        damage = BadNumbers(Trouble(kind="nonfinite", since=suspicion.since, step=step), detail, named, True)
+            detail += f"{primary.name} became NaN or infinite on rank {ranks.own()}"
+
+        trouble = Trouble(kind="nonfinite", since=suspicion.since, step=step)
+        damage = BadNumbers(trouble, detail, ranks=bad_loss_ranks, waits=True)
         if self.recovery.is_left_to_program(damage.trouble):
             suspicion.step = step
-            self.recovery.begin(damage, self._inspector.values_of(first), first.count)
+            self.recovery.begin(damage, self._inspector.values_of(primary), primary.count)
         else:
             self._suspicion = None
             self.found = damage

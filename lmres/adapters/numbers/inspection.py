@@ -88,25 +88,30 @@ class Inspector:
     def findings(self) -> list[Finding]:
         """Return all findings: first parameters, then optimizer state, then running variances."""
         with quiet():
-            held = list(parameters(self._objects))
-            found = [self._examine(f"the parameter {name}", tensor, PARAMETER, part) for name, tensor, part in held]
-            not_finite = {finding.owner for finding in found if finding is not None}
-            for name, tensor, _ in held:
-                if id(tensor) not in not_finite and not self.is_accepted(tensor):
-                    found.extend(self._examine_state(name, tensor))
+            all_parameters = list(parameters(self._objects))
+            results = [
+                self._examine(f"the parameter {name}", tensor, PARAMETER, shard)
+                for name, tensor, shard in all_parameters
+            ]
+
+            nonfinite_ids = {finding.owner for finding in results if finding is not None}
+            for name, tensor, _ in all_parameters:
+                if id(tensor) not in nonfinite_ids and not self.is_accepted(tensor):
+                    results.extend(self._examine_state(name, tensor))
+
             for root in self._objects.roots:
                 for name, variance in running_variances(root):
                     finding = self._examine(f"the buffer {name}", variance, VARIANCE, variance)
                     if finding is not None and finding.has_nan:
-                        found.append(finding)
-        return [finding for finding in found if finding is not None]
+                        results.append(finding)
+        return [finding for finding in results if finding is not None]
 
     def values_of(self, finding: Finding) -> torch.Tensor | None:
         """Return this rank's part of the parameter of a finding, or None if the finding is of another tensor."""
         if finding.role != PARAMETER:
             return None
         with quiet():
-            return next((part for _, tensor, part in parameters(self._objects) if id(tensor) == finding.owner), None)
+            return next((shard for _, tensor, shard in parameters(self._objects) if id(tensor) == finding.owner), None)
 
     def _examine_state(self, name: str, parameter: torch.Tensor) -> Iterator[Finding | None]:
         """An infinite moment of Adam stays infinite, and its parameter never moves again."""
@@ -117,8 +122,8 @@ class Inspector:
             for key, value in state.items():
                 if isinstance(value, torch.Tensor) and value.layout == torch.strided:
                     with contextlib.suppress(CaptureError):
-                        part = first_part(value, name)
-                        yield self._examine(f"the optimizer's {key} for {name}", parameter, f"state {key}", part)
+                        shard = first_part(value, name)
+                        yield self._examine(f"the optimizer's {key} for {name}", parameter, f"state {key}", shard)
 
     def _examine(self, name: str, owner: torch.Tensor, role: str, values: torch.Tensor) -> Finding | None:
         count = count_not_finite(values)
@@ -141,9 +146,14 @@ def has_nan(roots: Iterable[torch.nn.Module]) -> bool:
     models = list(roots)
     with quiet():
         shards = sharded_parameters(models)
-        named = [pair for model in models for pair in named_tensors(model, shards)[0].items()]
-        parts = (first_part(tensor, name) for name, tensor in named)
-        return any(not is_finite(part) and scalar(_widened(part).isnan().any()) for part in parts)
+        named_parameters = [entry for model in models for entry in _named_parameters(model, shards).items()]
+        local_tensors = (first_part(tensor, name) for name, tensor in named_parameters)
+        return any(not is_finite(values) and scalar(_widened(values).isnan().any()) for values in local_tensors)
+
+
+def _named_parameters(model: torch.nn.Module, shards: dict[int, torch.Tensor]) -> dict[str, torch.Tensor]:
+    by_name, _ = named_tensors(model, shards)
+    return by_name
 
 
 def _widened(values: torch.Tensor) -> torch.Tensor:
@@ -155,8 +165,12 @@ def _widened(values: torch.Tensor) -> torch.Tensor:
 
 def running_variances(root: torch.nn.Module) -> list[tuple[str, torch.Tensor]]:
     """Return the running variances of a model's normalization layers, by name."""
-    buffers = named_tensors(framework_of(root).inner(root), {})[1].items()
-    return [(name, each) for name, each in buffers if name.endswith("running_var") and type(each) is torch.Tensor]
+    _, buffers = named_tensors(framework_of(root).inner(root), {})
+    return [
+        (name, buffer)
+        for name, buffer in buffers.items()
+        if name.endswith("running_var") and type(buffer) is torch.Tensor
+    ]
 
 
 def parameters(objects: ProgramObjects) -> Iterator[tuple[str, torch.Tensor, torch.Tensor]]:
@@ -166,11 +180,15 @@ def parameters(objects: ProgramObjects) -> Iterator[tuple[str, torch.Tensor, tor
     """
     roots = list(objects.roots)
     shards = sharded_parameters(roots)
-    named = [pair for root in roots for pair in named_tensors(framework_of(root).inner(root), shards)[0].items()]
-    named += [(f"{index} of the optimizer", each) for index, each in enumerate(objects.parameters(()))]
+    models = (framework_of(root).inner(root) for root in roots)
+    named_parameters = [entry for model in models for entry in _named_parameters(model, shards).items()]
+    named_parameters += [
+        (f"{index} of the optimizer", parameter) for index, parameter in enumerate(objects.parameters(()))
+    ]
+
     seen: set[int] = set()
-    for name, held in named:
-        tensor = shards.get(id(held), held)
+    for name, parameter in named_parameters:
+        tensor = shards.get(id(parameter), parameter)
         if id(tensor) not in seen:
             seen.add(id(tensor))
             with contextlib.suppress(CaptureError):  # then there are no snapshots either, which is reported

@@ -18,6 +18,7 @@ IDLE_STEPS = 100
 """This many steps in a row without a finite loss are reported, although they have damaged nothing."""
 MAX_LOSSES = 256
 LOSSES_EVERY_S = 1.0
+_MAX_REPORTED_UPDATE = 1e18
 JUDGE = "the level of the loss"
 """The key of the spike detector's state in ``ProgramEngine.learned``."""
 
@@ -71,31 +72,34 @@ class LossWatch:
         elif is_new:
             self._bad_steps += 1
         if self._bad_steps == IDLE_STEPS and warns:
-            first = numbers.step - IDLE_STEPS + 1
-            detail = f"the loss has not been finite since step {first}, and the program learns nothing"
-            self._warn_once(Trouble(kind="nonfinite", since=first - 1, step=first), detail)
+            first_bad_step = numbers.step - IDLE_STEPS + 1
+            detail = f"the loss has been NaN or infinite since step {first_bad_step}, so the model is not learning"
+            self._warn_once(Trouble(kind="nonfinite", since=first_bad_step - 1, step=first_bad_step), detail)
 
     def add(self, numbers: StepNumbers, *, has_blown_up: bool) -> None:
         """Judge a step, and now and then send the losses. ``has_blown_up``: its update was the first with NaN."""
-        judge = self._judge_for(numbers)
-        if judge is None:
+        detector = self._judge_for(numbers)
+        if detector is None:
             return
+
         step = numbers.step
         update = numbers.update
-        skips = self._engine.skips
+        skipped_steps = self._engine.skips
         loss = math.nan if numbers.loss is None else numbers.loss
         self._unsent.append(loss if math.isfinite(loss) else None)
-        if math.isfinite(loss + update) and step >= self._judged_from and step not in skips:
-            self._answer(judge, judge.add(step, loss, update, numbers.rate))
+
+        if math.isfinite(loss + update) and step >= self._judged_from and step not in skipped_steps:
+            self._answer(detector, detector.add(step, loss, update, numbers.rate))
         elif self._settings.on_spike == "skip" and has_blown_up:
-            self._answer(judge, judge.blown_up(step))
-        if update > 0 and step in skips and step - 1 in skips:
-            detail = f"step {step} is left out, but the program has changed parameters outside an optimizer of torch"
+            self._answer(detector, detector.blown_up(step))
+        if update > 0 and step in skipped_steps and step - 1 in skipped_steps:
+            detail = f"step {step} was to be skipped, but the program modified parameters outside a torch optimizer"
             self._warn_once(Trouble(kind="spike", since=step - 1, step=step, until=step), detail)
+
         is_due = len(self._unsent) >= MAX_LOSSES or time.monotonic() > self._sent_s + LOSSES_EVERY_S
         if is_due or self.found or has_blown_up:
-            size = min(update, 1e18) if math.isfinite(update) else None
-            self._report.send(Losses(step, tuple(self._unsent), size))
+            update_size = min(update, _MAX_REPORTED_UPDATE) if math.isfinite(update) else None
+            self._report.send(Losses(step, tuple(self._unsent), update_size))
             self._unsent = []
             self._sent_s = time.monotonic()
 
@@ -111,20 +115,26 @@ class LossWatch:
     def _warn_once(self, trouble: Trouble, detail: str) -> None:
         if not self._has_warned:
             self._has_warned = True
-            self._report.send(BadNumbers(trouble, f"{detail}. Training goes on"))
+            self._report.send(BadNumbers(trouble, f"{detail}. Training continues"))
 
     def _answer(self, judge: spikes.SpikeJudge, high: spikes.HighLoss | None) -> None:
         if high is None:
             return
-        since = max(1, high.step - spikes.MARGIN - 1)
-        trouble = Trouble(kind=high.kind, since=since, step=high.step, until=high.until + spikes.MARGIN)
-        detail = f"the loss has left its level of {high.level:.4g} in step {high.step}, and is at {high.loss:.4g}"
-        could_not_go_back = self._settings.careful_until == high.step <= self._settings.resume_step
-        if high.kind == "spike" and self._settings.on_spike == "skip" and not could_not_go_back:
-            self.found = BadNumbers(trouble, detail, (), True)
+
+        last_good_step = max(1, high.step - spikes.MARGIN - 1)
+        trouble = Trouble(kind=high.kind, since=last_good_step, step=high.step, until=high.until + spikes.MARGIN)
+        detail = (
+            f"the loss rose above its usual level of {high.level:.4g} in step {high.step} and is now {high.loss:.4g}"
+        )
+        rollback_failed = self._settings.careful_until == high.step <= self._settings.resume_step
+        if high.kind == "spike" and self._settings.on_spike == "skip" and not rollback_failed:
+            self.found = BadNumbers(trouble, detail, waits=True)
         elif judge.is_news(high):
             if high.kind == "shift":
-                detail += ". It has jumped once and falls since, as after a change of the data"
-            end = trouble.until if high.kind == "spike" else "the last step of the bad data"
-            advice = f"To undo it: lmres rollback STEP --skip N, with a STEP up to {since} and STEP + N = {end}"
-            self._report.send(BadNumbers(trouble, f"{detail}. Training goes on. {advice}"))
+                detail += ". It jumped once and has been falling since, which suggests a change in the data"
+            last_bad_step = trouble.until if high.kind == "spike" else "the last step of the bad data"
+            advice = (
+                "To undo it: lmres rollback STEP --skip N,"
+                f" with a STEP up to {last_good_step} and STEP + N = {last_bad_step}"
+            )
+            self._report.send(BadNumbers(trouble, f"{detail}. Training continues. {advice}"))

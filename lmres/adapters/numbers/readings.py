@@ -15,7 +15,8 @@ from lmres.adapters.program.registry import ProgramObjects
 from lmres.adapters.spi.registry import framework_of
 from lmres.errors import CaptureError
 
-TENSORS, ELEMENTS = 4, 64
+TENSORS = 4
+ELEMENTS = 64
 """The sample. Neighbouring elements of few tensors take one quick operation."""
 
 
@@ -40,9 +41,10 @@ class Readings:
         with quiet(), contextlib.suppress(CaptureError):  # a tensor without values, or of an unknown class
             loss = local(tensor, "the loss")
             scales = [getattr(scaler, "_scale", None) for scaler in self._objects.scalers]
-            scales = [each for each in scales if each is not None and each.device == loss.device]
+            scales = [candidate for candidate in scales if candidate is not None and candidate.device == loss.device]
             scales += [framework_of(root).loss_scale(root) for root in self._objects.roots]
-            scale = next((each for each in scales if each is not None), None)
+            scale = next((candidate for candidate in scales if candidate is not None), None)
+
             if scale is None:
                 self._read([loss], lambda value: then(scalar(value)))
             elif isinstance(scale, torch.Tensor) and scale.is_cuda and scale.device == loss.device:
@@ -55,7 +57,7 @@ class Readings:
         """Read how far the sample has moved since the last call, as the root of the mean square. 0 if that is not
         known, and NaN if the sample is not finite."""
         with quiet():
-            if not self._sample or any(part.data_ptr() != address for part, address, _ in self._sample):
+            if not self._sample or any(shard.data_ptr() != address for shard, address, _ in self._sample):
                 self._choose()
             views = [view for _, _, view in self._sample]
             if views:
@@ -65,9 +67,12 @@ class Readings:
             self._read([values], functools.partial(self._moved, then, len(self._variances)))
 
     def poll(self, *, waits: bool = False) -> None:
-        while self._waiting and (waits or not isinstance(first := self._waiting[0][0], Arriving) or first.is_there):
-            value, then = self._waiting.popleft()
-            then(value.wait() if isinstance(value, Arriving) else value)
+        while self._waiting:
+            value, callback = self._waiting[0]
+            if not waits and isinstance(value, Arriving) and not value.is_there:
+                return
+            self._waiting.popleft()
+            callback(value.wait() if isinstance(value, Arriving) else value)
 
     def forget(self) -> None:
         """Release the program's tensors. Any thread may call it."""
@@ -77,29 +82,44 @@ class Readings:
 
     def _read(self, tensors: list[torch.Tensor], then: Callable[[torch.Tensor], None]) -> None:
         """Hand one tensor to ``then``, or the concatenation of several on one GPU."""
-        self._waiting.append((Arriving(*tensors) if tensors[0].is_cuda else tensors[0], then))
+        first = tensors[0]
+        value = Arriving(*tensors) if first.is_cuda else first
+        self._waiting.append((value, then))
         self.poll()
 
     def _moved(self, then: Callable[[float], None], variances: int, values: torch.Tensor) -> None:
-        read = values.tolist()
-        before = self._before
-        now = read[variances:]
-        self._before, distance = now, math.dist(before if len(before) == len(now) else now, now)
+        elements = values.tolist()
+        previous = self._before
+        current = elements[variances:]
+        if len(previous) != len(current):
+            previous = current
+        distance = math.dist(previous, current)
+        self._before = current
+
         if not math.isfinite(distance):
-            distance = 0.0 if all(map(math.isfinite, now)) else math.nan
-        then(math.nan if any(map(math.isnan, read[:variances])) else distance / math.sqrt(len(now)))
+            distance = 0.0 if all(map(math.isfinite, current)) else math.nan
+        if any(map(math.isnan, elements[:variances])):
+            then(math.nan)
+        else:
+            then(distance / math.sqrt(len(current)))
 
     def _choose(self) -> None:
-        trained = [(tensor, part) for _, tensor, part in parameters(self._objects) if tensor.requires_grad]
-        parts = [part for tensor, part in trained if part.is_floating_point() and not self._is_accepted(tensor)]
-        parts = [part for part in parts if part.numel() and part.element_size() > 1 and part.is_contiguous()]
-        parts = [part for part in parts if part.device == parts[0].device]
-        chosen = parts[:: -max(1, len(parts) // TENSORS)][:TENSORS]  # from the end: most rows of an embedding rest
-        self._sample = [(part, part.data_ptr(), part.view(-1)[part.numel() // 2 :][:ELEMENTS]) for part in chosen]
-        last = (
-            each
-            for root in self._objects.roots
-            for _, each in running_variances(root)[-1:]
-            if not self._is_accepted(each)
-        )
-        self._variances = [each.detach()[:1] for each in last if chosen and each.device == chosen[0].device]
+        trained = [(tensor, shard) for _, tensor, shard in parameters(self._objects) if tensor.requires_grad]
+        shards = [shard for tensor, shard in trained if shard.is_floating_point() and not self._is_accepted(tensor)]
+        shards = [shard for shard in shards if shard.numel() and shard.element_size() > 1 and shard.is_contiguous()]
+        shards = [shard for shard in shards if shard.device == shards[0].device]
+
+        stride = max(1, len(shards) // TENSORS)
+        chosen = shards[::-stride][:TENSORS]  # from the end: most rows of an embedding rest
+        sample = []
+        for shard in chosen:
+            middle = shard.numel() // 2
+            sample.append((shard, shard.data_ptr(), shard.view(-1)[middle : middle + ELEMENTS]))
+        self._sample = sample
+
+        variances = []
+        for root in self._objects.roots:
+            for _, variance in running_variances(root)[-1:]:
+                if not self._is_accepted(variance) and chosen and variance.device == chosen[0].device:
+                    variances.append(variance.detach()[:1])
+        self._variances = variances

@@ -68,16 +68,17 @@ class SelfRecovery:
     def begin(self, damage: BadNumbers, parameter: torch.Tensor | None, count: int) -> None:
         """Report the damage, and start the timeout. For ``parameter`` and ``count``, see ``_Episode``."""
         if self._has_come_back(damage.trouble):
-            why = "It has come again in the repeat, so the data or the program causes it"
+            diagnosis = "It recurred when the steps were repeated, so the data or the program is the cause"
         else:
-            why = "The data or the program has caused that before"
+            diagnosis = "The data or the program caused non-finite values before"
         self._program_causes_nan = True
         self._episode = _Episode(damage, parameter, count)
-        outlook = (
-            "Training goes on, because the program may recover by itself. It has until its end, and at most"
+
+        consequence = (
+            "Training continues, because the program may recover by itself. It must do so before it ends and within"
             f" {self._settings.nonfinite_timeout_s:g} s (recovery.nonfinite_timeout_s)"
         )
-        self._report.send(_of_program(damage, f". {why}. {outlook}", waits=False))
+        self._report.send(_of_program(damage, f". {diagnosis}. {consequence}", waits=False))
         self._report.send(NotFinite(damage.trouble.step, may_recover=True))
 
     def end(self) -> None:

@@ -54,7 +54,8 @@ class SnapshotValidator:
     def record_update(self, step: int, update: float) -> None:
         """Record the size of a step's parameter update, which is NaN if the sampled values are not finite."""
         self._has_bad_sample = math.isnan(update)
-        if update > HUGE * self._largest_update > 0 and self._update_count > DOUBTED_STEPS:
+        is_outlier = update > HUGE * self._largest_update > 0
+        if is_outlier and self._update_count > DOUBTED_STEPS:
             self._doubted_steps = range(step, step + DOUBTED_STEPS)
         self._largest_update = max(self._largest_update, update)
         self._update_count += 1
@@ -70,6 +71,7 @@ class SnapshotValidator:
         self._last_verdict = verdict
         if verdict is not Verdict.GOOD:
             return verdict
+
         self._damage.saw_finite_snapshot(step)
         if step in self._doubted_steps and not self._only_reports and not is_forced:
             return Verdict.DOUBTED
@@ -85,6 +87,7 @@ class SnapshotValidator:
         may_hide_damage = self._inspector.has_accepted and damage.is_suspected
         if copied.finite and not (has_bad_state or has_bad_sample or may_hide_damage):
             return Verdict.GOOD
+
         findings = damage.review(is_urgent=is_forced)
         roles = {finding.role for finding in findings}
         if self._only_reports:
@@ -96,6 +99,7 @@ class SnapshotValidator:
             if roles == {VARIANCE}:
                 return Verdict.BAD_BUFFERS
             return Verdict.NOT_FINITE
+
         # If it happens twice in a row, the program replaces these values in each step before it uses them.
         if not copied.finite and self._last_verdict is not Verdict.RETAKE:
             return Verdict.RETAKE

@@ -86,10 +86,10 @@ class NumberWatch:
 
     def take_found(self) -> BadNumbers | None:
         """Return, once, why the worker must stop."""
-        found = self._losses.found or self._damage.found
+        fault = self._losses.found or self._damage.found
         self._losses.found = None
         self._damage.found = None
-        return found
+        return fault
 
     # -- the events of a step
 
@@ -116,6 +116,7 @@ class NumberWatch:
                     self._has_noted_loss = True
                     ranks.note_loss()
                 self.readings.read_loss(tensor, functools.partial(self._saw_loss, steps))
+
         if self._is_inspected(steps + 1) or (self._damage.first_bad_step and not self.only_reports):
             self.readings.poll(waits=True)  # also tells the other ranks before their update where NaN began
             self._damage.review_at_loss()
@@ -124,18 +125,19 @@ class NumberWatch:
 
     def updated(self, step: int, optimizer: torch.optim.Optimizer | None, *, is_new: bool) -> None:
         """Handle the end of an optimizer's step. ``is_new``: no other optimizer has made this step before."""
-        made = step if optimizer is not None else step - 1  # without an optimizer, the update follows only now
+        applied_step = step if optimizer is not None else step - 1  # without an optimizer, the update follows only now
         if is_new or self._has_backward:
             if not is_new:
                 self._losses.note_second_update(step)
-            rate = _learning_rate(optimizer)
-            self.readings.read_update(functools.partial(self._saw_update, step, made, rate, is_new))
+            learning_rate = _learning_rate(optimizer)
+            self.readings.read_update(functools.partial(self._saw_update, step, applied_step, learning_rate, is_new))
+
         self._has_backward = False
         if self._trained_by is None:
             self._trained_by = self._optimizer_ids()
-        if self._is_inspected(made):
+        if self._is_inspected(applied_step):
             self.readings.poll(waits=True)
-            self._damage.inspect_update(made)
+            self._damage.inspect_update(applied_step)
 
     def before_save(self) -> None:
         """NaN may be outside the sample and not have reached the loss yet, as in a rare row of an embedding."""
@@ -161,22 +163,25 @@ class NumberWatch:
         self._damage.saw_loss(steps, self._loss)
 
     def _saw_update(self, step: int, made: int, rate: float, is_new: bool, update: float) -> None:
-        numbers = StepNumbers(step=step, loss=self._loss, update=update, rate=rate)
+        metrics = StepNumbers(step=step, loss=self._loss, update=update, rate=rate)
         self._loss = None
         self.validator.record_update(step, update)
         if math.isnan(update):
             self._damage.saw_values(step - 2, made)  # an optimizer may update copies of the parameters
-        elif numbers.loss is not None and math.isfinite(numbers.loss) and math.isfinite(update):
+        elif metrics.loss is not None and math.isfinite(metrics.loss) and math.isfinite(update):
             self._damage.saw_finite_step()
-        self._losses.count_bad_steps(numbers, is_new=is_new, warns=not self.trains_on)
+
+        self._losses.count_bad_steps(metrics, is_new=is_new, warns=not self.trains_on)
         if is_new:
-            has_blown_up = self._damage.first_bad_step == step and not self.only_reports
-            self._losses.add(numbers, has_blown_up=has_blown_up)
+            became_nonfinite = self._damage.first_bad_step == step and not self.only_reports
+            self._losses.add(metrics, has_blown_up=became_nonfinite)
 
     def _is_inspected(self, step: int) -> bool:
         """Return whether a step is repeated, or follows one that is left out and so may have the same cause."""
-        skips = self._engine.skips
-        return not self.only_reports and (step in self._repeated or (step - 1 in skips and step not in skips))
+        skipped_steps = self._engine.skips
+        return not self.only_reports and (
+            step in self._repeated or (step - 1 in skipped_steps and step not in skipped_steps)
+        )
 
     def _optimizer_ids(self) -> set[int]:
         return {id(optimizer) for optimizer in self._engine.objects.optimizers}

@@ -11,9 +11,11 @@ from concurrent.futures import Future, wait
 
 SOON_S = 0.5
 """A capture waits so long for futures that it meets for the first time. They may only fetch the next batch."""
-OTHER_S, SAVE_S = 5.0, 3600.0
-"""Captures are put off for at most so long, if no save has begun or if one has. After that they go on with a doubt."""
-_REASON = "the program has work in the background, such as a save, that has not finished"
+OTHER_S = 5.0
+"""How long captures are deferred if no background save has begun."""
+SAVE_S = 3600.0
+"""How long captures are deferred if a background save has begun."""
+_REASON = "the program has unfinished background work, such as an asynchronous checkpoint save"
 
 
 class BackgroundWork:
@@ -30,22 +32,27 @@ class BackgroundWork:
 
     def objection(self) -> str:
         """Return why no state is captured now, or an empty text."""
-        if not self._is_overdue() and not all(each.done() for each in self._awaited):
+        if not self._is_overdue() and not all(future.done() for future in self._awaited):
             return _REASON
         return ""
 
     def accepts(self, unfinished: Sequence[Future[object]]) -> bool:
         """Return whether a state may be captured in which these futures have no result."""
-        new = [each for each in unfinished if each not in self._ignored]
-        if new and not self._is_overdue():
-            self._awaited, self._since_s = new, self._since_s or time.monotonic()
-            wait(new, SOON_S)
+        pending = [future for future in unfinished if future not in self._ignored]
+        if pending and not self._is_overdue():
+            self._awaited = pending
+            self._since_s = self._since_s or time.monotonic()
+            wait(pending, SOON_S)
             return False
-        self._ignored.update(new)
+
+        self._ignored.update(pending)
         self._awaited = ()
         self._since_s = None
         self._has_saved = False
         return True
 
     def _is_overdue(self) -> bool:
-        return self._since_s is not None and time.monotonic() > self._since_s + (SAVE_S if self._has_saved else OTHER_S)
+        if self._since_s is None:
+            return False
+        timeout_s = SAVE_S if self._has_saved else OTHER_S
+        return time.monotonic() > self._since_s + timeout_s

@@ -95,19 +95,19 @@ class SnapshotNotes:
     @staticmethod
     def read(stored: Mapping[str, Any]) -> SnapshotNotes:
         """Return the notes in a decoded JSON object. Raises KeyError, TypeError or ValueError if it is damaged."""
-        known = _fields_in(stored, SnapshotNotes)
-        known["route"] = Route.read(stored.get("route", ((), ())))
-        known["set_up"] = SetUpNotes(**_fields_in(stored["set_up"], SetUpNotes))
+        values = _fields_in(stored, SnapshotNotes)
+        values["route"] = Route.read(stored.get("route", ((), ())))
+        values["set_up"] = SetUpNotes(**_fields_in(stored["set_up"], SetUpNotes))
         if "changes" in stored:
-            known["changes"] = [StructureChange(*each) for each in stored["changes"]]
+            values["changes"] = [StructureChange(*entry) for entry in stored["changes"]]
         if "taken" in stored:
-            known["taken"] = [SourceCount(*each) for each in stored["taken"]]
-        return SnapshotNotes(**known)
+            values["taken"] = [SourceCount(*entry) for entry in stored["taken"]]
+        return SnapshotNotes(**values)
 
 
 def _fields_in(stored: Mapping[str, Any], record: type[SetUpNotes | SnapshotNotes]) -> dict[str, Any]:
     """Formats 1 to 4 have further notes, which ``resume.old`` reads."""
-    return {each.name: stored[each.name] for each in fields(record) if each.name in stored}
+    return {spec.name: stored[spec.name] for spec in fields(record) if spec.name in stored}
 
 
 class Captured:
@@ -117,9 +117,8 @@ class Captured:
         """``lacking``: the tensors that it only describes. They are empty here. Raises CaptureError."""
         loaded = read(restored.own, restored.shared, own_only=restored.rest is not None)
         self.step: int = restored.step
-        self.loaded = replace(
-            loaded, tensors={**dict.fromkeys(lacking, torch.empty(0, device="cpu")), **loaded.tensors}
-        )
+        placeholders = dict.fromkeys(lacking, torch.empty(0, device="cpu"))
+        self.loaded = replace(loaded, tensors={**placeholders, **loaded.tensors})
 
     def reshard(self, resharding: Resharding) -> None:
         """Show the tensors as this rank needs them. Call it before any item is read."""
@@ -145,7 +144,10 @@ class Captured:
 
     def check_notes(self) -> None:
         """Raise KeyError if the default of a note stands for a damaged one, and not for an older format."""
-        for name in ("learned", "lost_times", *(("lifetime", "settings") if self.has_graph else ())):
+        required = ["learned", "lost_times"]
+        if self.has_graph:
+            required += ["lifetime", "settings"]
+        for name in required:
             if name not in self.stored_notes:
                 raise KeyError(name)
 
@@ -167,19 +169,22 @@ class Captured:
 
     def tensors(self) -> tuple[dict[str, torch.Tensor], dict[str, list[int]]]:
         """Return the program's tensors by name, and the strides of those that were not contiguous."""
-        described = self.loaded.meta["changing_items"]
+        item_metadata = self.loaded.meta["changing_items"]
         items = self.items
-        strides = {
-            name: described[item]["stride"] for name, item in items.items() if "stride" in described.get(item, ())
-        }
+        strides = {}
+        for name, item in items.items():
+            if "stride" in item_metadata.get(item, ()):
+                strides[name] = item_metadata[item]["stride"]
         return {name: self.loaded.tensors[item] for name, item in items.items()}, strides
 
     def step_of_optimizers(self) -> int | None:
         """Return the highest step count in the optimizers' state, None if they keep none."""
         meta = self.loaded.meta
         tensors = self.loaded.tensors
-        lists = [*(each["state"] for each in meta["optimizers"]), *meta["changing"]]
-        states = (decode(state, lambda item, _: tensors[item]) for each in lists for _, _, state in each)
+        state_lists = [optimizer["state"] for optimizer in meta["optimizers"]]
+        state_lists += meta["changing"]
+        encoded_states = (encoded for entries in state_lists for _, _, encoded in entries)
+        states = (decode(encoded, lambda item, _: tensors[item]) for encoded in encoded_states)
         return max((int(state["step"]) for state in states if "step" in state), default=None)
 
     def note(self, name: str) -> bytes:

@@ -101,10 +101,11 @@ class Checkpointer(ReleasedCheckpointer):
         self._contents = contents
         self._hashes = hashes
         self._proof = proof
+
         self.replays = ReplayRunner(engine, settings, vault, report)
         self._schedule = SnapshotSchedule(settings, vault, on_intervals=self.replays.set_intervals)
         self._collector = Collector()
-        self.numbers = numbers = NumberWatch(engine, settings, report, on_masks=self._collector.forget)
+        self.numbers = NumberWatch(engine, settings, report, on_masks=self._collector.forget)
         self.divergence = Divergence(engine.objects.roots, self._report_divergence)
         self._is_compared = settings.compares_replicas and os.environ.get("WORLD_SIZE", "1") != "1"
         self.retry = CaptureRetry(report)
@@ -115,11 +116,12 @@ class Checkpointer(ReleasedCheckpointer):
             report,
             self._schedule,
             hashes,
-            numbers,
+            self.numbers,
             self.divergence,
             topology=settings.topology,
             on_sealed=self.retry.succeeded,
         )
+
         self._pause = WorkerPause(report, round_s=lambda: vault.round_s)
         self._gradients = Gradients(engine)
         self._background = BackgroundWork()
@@ -131,6 +133,7 @@ class Checkpointer(ReleasedCheckpointer):
         """The guesses of that trial, until the device has confirmed or corrected them."""
         self._objected = ""
         self._unsought = ""
+
         own.register_training_save_hook(self._after_own_save)
         own.register_save_hook(self._background.note_save)
         own.register_save_hook(self._before_own_save)
@@ -169,20 +172,23 @@ class Checkpointer(ReleasedCheckpointer):
         protected, or if the vault takes longer than a pause may. Training may go on afterwards.
         """
         if self._engine.is_protected and not self._contents.set_up:
-            self._guarded(lambda: self._end_set_up(moment[0]))
+            frame, _ = moment
+            self._guarded(lambda: self._end_set_up(frame))
         return self._force(step, moment, waits_for_copies=True)
 
     def _after_own_save(self) -> None:
         """Let a snapshot follow, so that the newest one is not older than the program's own checkpoint."""
         engine = self._engine
-        if engine.is_protected:
-            self._guarded(
-                lambda: self._hashes.add("saved", engine.steps, self._contents.fingerprint()), _Activity.STEP_HASHES
-            )
-            if not ranks.has_others():
-                self.capture_soon()
-            elif engine.is_protected and not engine.is_followed:
-                self._guarded(lambda: self._schedule.after_own_save(engine.steps))
+        if not engine.is_protected:
+            return
+
+        self._guarded(
+            lambda: self._hashes.add("saved", engine.steps, self._contents.fingerprint()), _Activity.STEP_HASHES
+        )
+        if not ranks.has_others():
+            self.capture_soon()
+        elif engine.is_protected and not engine.is_followed:
+            self._guarded(lambda: self._schedule.after_own_save(engine.steps))
 
     # -- the engine's reports, in the order of a step ------------------------------------------------------------------
 
@@ -196,36 +202,43 @@ class Checkpointer(ReleasedCheckpointer):
         if self.retry.resume_if_due():
             self._resting.clear()
             self._guarded(lambda: schedule.request_from_group(step))
+
         state = writer.state
         if state is WriterState.COPYING:  # copies from a device were not finished at the step
             self._guarded(lambda: writer.seal_if_done(step), _Activity.SNAPSHOTS)
             state = writer.state
         if state is not WriterState.COPYING and not writer.copier.keeps(writer.vault.memories):
-            self._guarded(
-                lambda: writer.copier.keep(writer.vault.memories), _Activity.SNAPSHOTS
-            )  # drop what the vault has freed
+            # Drop the buffers that the vault has freed.
+            self._guarded(lambda: writer.copier.keep(writer.vault.memories), _Activity.SNAPSHOTS)
+
         if schedule.has_news():
             self._guarded(schedule.send_pace)
-        if state is not WriterState.COPYING and (missed := schedule.missed_before(step, self._engine.started_at or 0)):
-            self._guarded(
-                lambda: schedule.report_missed(
-                    missed, step, is_put_off=bool(self._objected), is_suspended=self.retry.is_suspended
+        if state is not WriterState.COPYING:
+            missed_step = schedule.missed_before(step, self._engine.started_at or 0)
+            if missed_step:
+                self._guarded(
+                    lambda: schedule.report_missed(
+                        missed_step, step, is_put_off=bool(self._objected), is_suspended=self.retry.is_suspended
+                    )
                 )
-            )
+
         if moment is None:
             return
+        frame, _ = moment
         if not self._contents.set_up:
-            self._guarded(lambda: self._end_set_up(moment[0]))
+            self._guarded(lambda: self._end_set_up(frame))
         if self._is_trial_due or self._trial_guesses:
             self._guarded(lambda: self._try_guesses(moment), _Activity.SNAPSHOTS)
+
         urgency = self._urgency(step, state)
-        is_pause_asked = self._pause.is_asked(step)
-        if urgency is not Urgency.NONE or is_pause_asked:
-            self._objected = self._handlers.objection(moment[0]) or self._background.objection()
+        is_pause_requested = self._pause.is_asked(step)
+        if urgency is not Urgency.NONE or is_pause_requested:
+            self._objected = self._handlers.objection(frame) or self._background.objection()
         if self._pause.is_beyond() or (self._proof.is_proving and not schedule.is_forced(step)):
             schedule.left_out(step)
         elif urgency is not Urgency.NONE and not self._objected:
             self._take(step, moment, urgency)
+
         if self._engine.is_protected and self._pause.is_asked(step):
             self._guarded(lambda: self._pause.pause(step, lambda: self._save_for_pause(step, moment)))
 
@@ -234,11 +247,13 @@ class Checkpointer(ReleasedCheckpointer):
         engine = self._engine
         player = self.replays.player
         if self._unstarted is not None:
-            own, self._unstarted = self._unstarted, None
+            user_checkpoints = self._unstarted
+            self._unstarted = None
             with engine.ours:  # it may wait for another rank
-                self._find_first_step(own)
+                self._find_first_step(user_checkpoints)
         if not self._contents.set_up and is_in_loop:
             self._guarded(lambda: self._end_set_up(frame))
+
         self._proof.before_step()
         if is_in_loop and not (engine.is_followed or self.is_at_forwards):
             self._guarded(lambda: self._contents.watch_sources(frame, arguments))
@@ -248,6 +263,7 @@ class Checkpointer(ReleasedCheckpointer):
             self._guarded(
                 lambda: self._proof.note_batch(engine.steps + 1, hash_of_batch(arguments)), _Activity.STEP_HASHES
             )
+
         if player is not None:
             self._schedule.meter.replay_s += self.replays.at_forward(player, arguments)
         if self.divergence.is_observing:
@@ -337,14 +353,14 @@ class Checkpointer(ReleasedCheckpointer):
             self._watch(self.numbers.before_save)
 
     def _report_divergence(self, reason: str) -> None:
-        self._report.compared(f"the program lets its replicas differ: {reason}", armed=False)
+        self._report.compared(f"the program's replicas can differ by design: {reason}", armed=False)
 
     def _watch(self, work: Callable[[], None]) -> None:
         self._guarded(work, _Activity.NUMBERS)
-        found = self.numbers.take_found()
-        if found is not None:
+        fault = self.numbers.take_found()
+        if fault is not None:
             self._guarded(self._before_bad_end)
-            self._report.end_for(found)
+            self._report.end_for(fault)
 
     def forget(self) -> None:
         """Drop references to the program's objects: it has a new model, and may have dropped another."""
@@ -366,17 +382,17 @@ class Checkpointer(ReleasedCheckpointer):
         self._contents.forget()
         self._collector.forget()
         if self._engine.outside():
-            models = len(self._engine.objects.roots)
+            model_count = len(self._engine.objects.roots)
             player = self.replays.player
-            if self._writer.state is WriterState.COPYING and not models:
+            if self._writer.state is WriterState.COPYING and not model_count:
                 self._guarded(self._writer.seal, _Activity.SNAPSHOTS)
-            if player is not None and models < player.models:
+            if player is not None and model_count < player.models:
                 player.forget()
 
     def settle(self) -> None:
         """Seal the capture that a device still works on, if that ends soon. Call it after ``before_step``."""
-        end_s = time.monotonic() + SETTLE_S
-        while self._writer.state is WriterState.COPYING and time.monotonic() < end_s:
+        deadline_s = time.monotonic() + SETTLE_S
+        while self._writer.state is WriterState.COPYING and time.monotonic() < deadline_s:
             time.sleep(POLL_S)
             self._guarded(self._writer.seal_if_done, _Activity.SNAPSHOTS)
         self._watch(lambda: self.numbers.check(waits=False))
@@ -398,25 +414,25 @@ class Checkpointer(ReleasedCheckpointer):
                 if not self._force(step, moment, waits_for_copies=False):
                     self._schedule.waited_in_vain()
             return
+
         state = self._writer.state
-        is_size_unsure = bool(self._trial_guesses) or self._gradients.are_unknown
-        is_ready = state is WriterState.IDLE or (state is WriterState.UNSIZED and not is_size_unsure)
+        is_size_uncertain = bool(self._trial_guesses) or self._gradients.are_unknown
+        is_ready = state is WriterState.IDLE or (state is WriterState.UNSIZED and not is_size_uncertain)
         if is_ready and self._engine.is_protected:
             self._schedule.tried()
             with profiled("lmres::capture"):
-                self._guarded(
-                    lambda: self._writer.capture(step, functools.partial(self._collect, moment)), _Activity.SNAPSHOTS
-                )
+                collect = functools.partial(self._collect, moment)
+                self._guarded(lambda: self._writer.capture(step, collect), _Activity.SNAPSHOTS)
                 self.at_work()
 
     def _force(self, step: int, moment: Moment, *, waits_for_copies: bool) -> bool:
         """Wait until the vault has this step, at most as long as a pause. Return whether it has."""
         self._guarded(device_waits.wait_for_device)
-        began_s = time.monotonic()
+        start_s = time.monotonic()
         while self._engine.is_protected and self._writer.nonfinite_step != step:
             if self._poll_forced(step, moment, waits_for_copies=waits_for_copies):
                 return True
-            if _Activity.SNAPSHOTS in self._resting or time.monotonic() >= began_s + self._pause.limit_s:
+            if _Activity.SNAPSHOTS in self._resting or time.monotonic() >= start_s + self._pause.limit_s:
                 break
             self._report.alive()
             time.sleep(POLL_S)
@@ -431,7 +447,7 @@ class Checkpointer(ReleasedCheckpointer):
         if self._poll_forced(step, moment, waits_for_copies=True):
             return True
         if _Activity.SNAPSHOTS in self._resting or not self._engine.is_protected:
-            raise CanNotSave(self.retry.reason or "its state is not protected")
+            raise CanNotSave(self.retry.reason or "its state is not protected by snapshots")
         return False
 
     def _poll_forced(self, step: int, moment: Moment, *, waits_for_copies: bool) -> bool:
@@ -467,20 +483,30 @@ class Checkpointer(ReleasedCheckpointer):
     def snapshot(self, moment: Moment, guesses: list[Guess] | None = None) -> CollectedState:
         """Return the present state, without a copy. ``guesses``: see ``Collector.collect``."""
         contents = self._contents
+        _, forward_arguments = moment
         problem = "" if self.is_at_forwards else self._engine.loops.problem
-        unsought = problem and f"the loop cannot be sought: {problem}"
+        inexact_reason = ""
+        if problem:
+            inexact_reason = f"the position in the training loop cannot be restored: {problem}"
+
         with contents.shown():
             # Such a state is only measured. With a device that waits for the next forward: pinning twice costs more.
             is_unsized = self._writer.state is WriterState.UNSIZED
-            is_measured = is_unsized and guesses is not None and not torch.cuda.is_initialized()
-            are_spent = moment[1] is None and self._gradients.are_spent(if_unknown=is_measured)
+            is_sizing_only = is_unsized and guesses is not None and not torch.cuda.is_initialized()
+            omit_gradients = forward_arguments is None and self._gradients.are_spent(if_unknown=is_sizing_only)
             state = contents.state(
-                moment, guesses, edit_graph=self._handlers.hide, process_id=self._hashes.process, unsought=unsought
+                moment,
+                guesses,
+                edit_graph=self._handlers.hide,
+                process_id=self._hashes.process,
+                unsought=inexact_reason,
             )
-            snapshot = self._collector.collect(state, guesses, are_spent=are_spent)
-        unsought = unsought or (contents.hidden and f"{contents.hidden} changes and cannot be seen into")
-        if unsought != self._unsought:
-            self._unsought = str(unsought)
+            snapshot = self._collector.collect(state, guesses, are_spent=omit_gradients)
+
+        if not inexact_reason and contents.hidden:
+            inexact_reason = f"{contents.hidden} changes during training, but lmres cannot read its internal state"
+        if inexact_reason != self._unsought:
+            self._unsought = inexact_reason
             self._report.unsought(self._unsought)
         return snapshot
 
@@ -501,7 +527,7 @@ class Checkpointer(ReleasedCheckpointer):
             self._is_trial_due = False
             if torch.cuda.is_initialized():
                 self._writer.copier.prepare_for(self.snapshot(moment, self._trial_guesses))
-        if all(guess.is_there for guess in self._trial_guesses):
+        if all(assumption.is_there for assumption in self._trial_guesses):
             settle_all(self._trial_guesses)
             self._trial_guesses = []
 
@@ -526,12 +552,14 @@ class Checkpointer(ReleasedCheckpointer):
         is_loaded = own.before_load is not None
         if engine.resume_step:
             return
+
         if not ranks.decides():
             step = ranks.ask()
             is_loaded = step > 0
         elif is_loaded:
-            saved = self._hashes.step_saved_with(awaited(self._contents.fingerprint()))
-            step = saved or step_of_optimizers(engine.objects, engine.objects.roots) or 0
+            saved_step = self._hashes.step_saved_with(awaited(self._contents.fingerprint()))
+            step = saved_step or step_of_optimizers(engine.objects, engine.objects.roots) or 0
+
         ranks.tell(step)
         self._report.began(step, loaded=is_loaded and step > 0)
         engine.go_on(engine.steps + step)

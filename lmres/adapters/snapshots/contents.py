@@ -63,6 +63,7 @@ LIFE_VARIABLES = (
     "LM_RESILIENCY_GENERATION",
 )
 UPDATED_BYTES = 1 << 20
+_MAX_OPAQUE_NAMES = 3
 _ARE_DROPPED = "the loop begins by dropping its gradients"
 """A key of ``learned``."""
 
@@ -106,25 +107,29 @@ class ProgramContents:
         self.inputs.stop()
         self.structure.end_setup()
         for calls in self._engine.loops.setup.later_calls():
-            self.baseline = self._later_baselines[len(calls)] = Baseline()
+            self.baseline = Baseline()
+            self._later_baselines[len(calls)] = self.baseline
             self.walk(scopes(frame, of_set_up=True, setup_calls=calls) | self.beside())
+
         self.baseline = Baseline()
-        found = self.walk(scopes(frame, of_set_up=True) | self.beside())
-        self._first_graph, self._first_settings = nodes.encode(found.graph), process.settings()
-        self._coming_folders = places.coming_folders(found.graph)
-        life = {name: os.environ.get(name, "") for name in LIFE_VARIABLES}
-        sources = _source_hashes(each.names for each in scopes(frame).values() if each.names is not None)
+        walked = self.walk(scopes(frame, of_set_up=True) | self.beside())
+        self._first_graph = nodes.encode(walked.graph)
+        self._first_settings = process.settings()
+        self._coming_folders = places.coming_folders(walked.graph)
+
+        process_variables = {name: os.environ.get(name, "") for name in LIFE_VARIABLES}
+        source_hashes = _source_hashes(scope.names for scope in scopes(frame).values() if scope.names is not None)
         self.set_up = SetUpNotes(
             built=tuning.built_settings(self._engine.objects),
             numbers=command_numbers(),
-            life={**life, "pid": str(os.getpid()), "host": socket.gethostname()},
+            life={**process_variables, "pid": str(os.getpid()), "host": socket.gethostname()},
             generators=generators.origins(generators.states({})),
             files=places.written_files(),
-            source=functools.reduce(operator.xor, set(sources.values()), 0),
-            sources=sources,
+            source=functools.reduce(operator.xor, set(source_hashes.values()), 0),
+            sources=source_hashes,
             machine=machine.kind(),
         )
-        return found
+        return walked
 
     def has_edited_source(self, earlier: SetUpNotes) -> bool:
         """Return whether one of the program's modules differs from that of an earlier process.
@@ -133,9 +138,11 @@ class ProgramContents:
         """
         if earlier.sources is None:
             return earlier.source != self.set_up.source
-        now = dict(self.set_up.sources or {})
-        now |= _source_hashes(vars(sys.modules[name]) for name in earlier.sources.keys() - now if name in sys.modules)
-        return any(now.get(name, digest) != digest for name, digest in earlier.sources.items())
+
+        current = dict(self.set_up.sources or {})
+        unhashed = earlier.sources.keys() - current
+        current |= _source_hashes(vars(sys.modules[name]) for name in unhashed if name in sys.modules)
+        return any(current.get(name, digest) != digest for name, digest in earlier.sources.items())
 
     def watch_sources(self, frame: FrameType, arguments: Arguments) -> None:
         """Call it at the first forward of each step in a loop."""
@@ -145,8 +152,8 @@ class ProgramContents:
                 self.sources.note_new_epoch()
             self._epoch_began = engine.steps
         if self.sources.are_stale:
-            batch = functools.cache(lambda: hash_of_batch(arguments))
-            self.sources.watch(self.walk(scopes(frame), []), batch)
+            batch_hash = functools.cache(lambda: hash_of_batch(arguments))
+            self.sources.watch(self.walk(scopes(frame), []), batch_hash)
         self.sources.at_forward()
 
     def other_structure(
@@ -158,27 +165,36 @@ class ProgramContents:
 
     def beside(self) -> dict[str, object]:
         """Return the objects that lmres knows of, whether a variable holds them or not."""
-        found = {kind: list(getattr(self._engine.objects, kind)) for kind in KINDS} | {"passes": list(self.passes)}
-        return {f"{BESIDE}{kind} {at}": each for kind, things in found.items() for at, each in enumerate(things)}
+        objects_by_kind = {kind: list(getattr(self._engine.objects, kind)) for kind in KINDS}
+        objects_by_kind["passes"] = list(self.passes)
+        return {
+            f"{BESIDE}{kind} {index}": obj
+            for kind, objects in objects_by_kind.items()
+            for index, obj in enumerate(objects)
+        }
 
     def walk(self, roots: Mapping[str, object], guesses: list[Guess] | None = None) -> Walk:
         objects = self._engine.objects
         modules = objects.modules()
-        own = [
-            *objects.parameters(modules),
-            *(each for m in modules for each in m._buffers.values() if each is not None),
+        model_tensors = list(objects.parameters(modules))
+        model_tensors += [buffer for module in modules for buffer in module._buffers.values() if buffer is not None]
+        model_tensors += [shard for module in modules for _, shard in framework_of(module).shards(module)]
+        optimizer_states = [
+            entry for index, optimizer in enumerate(objects.optimizers) for entry in states_of(optimizer, index)
         ]
-        own += [shard for m in modules for _, shard in framework_of(m).shards(m)]
-        states = [pair for at, each in enumerate(objects.optimizers) for pair in states_of(each, at)]
-        kept = [*zip(own, itertools.repeat(None)), *states]
-        scratch = [each for root in objects.roots for each in framework_of(root).scratch(root)]
+        captured_separately = [*zip(model_tensors, itertools.repeat(None)), *optimizer_states]
+        scratch = [obj for root in objects.roots for obj in framework_of(root).scratch(root)]
+
         # An added object restores its own memory.
-        held = (value for added in self.added.values() for value in getattr(added, "__dict__", {}).values())
-        left_out = [value for value in held if isinstance(value, bytearray)]
-        found = walk(roots, self.baseline, kept=kept, scratch=scratch, left_out=left_out, guesses=guesses)
+        attributes = (value for added in self.added.values() for value in getattr(added, "__dict__", {}).values())
+        excluded = [value for value in attributes if isinstance(value, bytearray)]
+
+        walked = walk(
+            roots, self.baseline, kept=captured_separately, scratch=scratch, left_out=excluded, guesses=guesses
+        )
         if torch.cuda.is_initialized():
-            wait_for_streams([each for each in found.objects if issubclass(type(each), torch.cuda.Stream)])
-        return found
+            wait_for_streams([obj for obj in walked.objects if issubclass(type(obj), torch.cuda.Stream)])
+        return walked
 
     @contextlib.contextmanager
     def shown(self) -> Iterator[None]:
@@ -209,50 +225,69 @@ class ProgramContents:
         frame, arguments = moment
         engine = self._engine
         objects = self._engine.objects
-        route, left = engine.loops.route(frame)
-        is_in_loop = bool(route.running)
+        call_path, ended_loop_values = engine.loops.route(frame)
+        is_in_loop = bool(call_path.running)
         self._follow_setup_loops()
-        found = self.walk(scopes(frame) | self.beside() | {LEFT: left, ARGUMENTS: arguments}, guesses)
-        edit_graph(found)
-        taken = self.sources.taken(found)
-        graph = nodes.encode(found.graph)
-        route = route if arguments is None else Route((), route.ended)
-        self._note_hidden(found.graph, [each.node for each in taken])
-        inert = (each for node, each in zip(found.graph, found.objects, strict=True) if node.kind is Kind.INERT)
-        futures = (each for each in inert if issubclass(type(each), Future) and self.baseline.index_of(each) is None)
-        self.unfinished = [each for each in futures if not each.done() or not (each.cancelled() or each.exception())]
+
+        walked = self.walk(scopes(frame) | self.beside() | {LEFT: ended_loop_values, ARGUMENTS: arguments}, guesses)
+        edit_graph(walked)
+        source_counts = self.sources.taken(walked)
+        encoded_graph = nodes.encode(walked.graph)
+        if arguments is not None:
+            call_path = Route((), call_path.ended)
+        self._note_hidden(walked.graph, [count.node for count in source_counts])
+        self.unfinished = self._unfinished_futures(walked)
         places.note_folders(engine, self._coming_folders)
-        numbers = [number for number, _, _ in objects.optimizers.all()]
+
+        stepped_positions = self._stepped_optimizer_positions()
         notes = SnapshotNotes(
-            route=route,
+            route=call_path,
             is_in_loop=is_in_loop,
-            changes=self.structure.changes(found, route, graph, self._first_graph),
-            taken=taken,
-            updated=self.note_updated(found),
+            changes=self.structure.changes(walked, call_path, encoded_graph, self._first_graph),
+            taken=source_counts,
+            updated=self.note_updated(walked),
             set_up=self.set_up,
             learned=engine.learned,
             lost_times=engine.lost_times,
             time=time.time(),
             lifetime=process.lifetime(),
             settings=process.changed_since(self._first_settings),
-            used={kind: [used for _, used, _ in getattr(objects, kind).all()] for kind in KINDS},
-            stepped=[numbers.index(each) if each in numbers else -1 for each in engine.rounds.stepped if each >= 0],
+            used={kind: [last_used for _, last_used, _ in getattr(objects, kind).all()] for kind in KINDS},
+            stepped=stepped_positions,
             evaluation_counts=engine.rounds.evaluation_counts,
             internals=[[framework.internals(part) for framework, part in managed(root)] for root in objects.roots],
             process=process_id,
             unsought=unsought,
         )
-        written = {GRAPH: graph, FIRST_GRAPH: self._first_graph, FIRST_RNG: self.initial_rng}
+
+        blobs = {GRAPH: encoded_graph, FIRST_GRAPH: self._first_graph, FIRST_RNG: self.initial_rng}
         return TrainingState(
             **{kind: tuple(getattr(objects, kind)) for kind in KINDS},
             extra_tensors={
-                **{name: tensor.detach() for name, tensor in found.tensors.items()},
-                **{name: torch.frombuffer(bytearray(data), dtype=torch.uint8) for name, data in written.items()},
+                **{name: tensor.detach() for name, tensor in walked.tensors.items()},
+                **{name: torch.frombuffer(bytearray(data), dtype=torch.uint8) for name, data in blobs.items()},
             },
             extra=notes.encode(),
             states=dict(self.added),
-            parts=found.parts,
+            parts=walked.parts,
         )
+
+    def _unfinished_futures(self, walked: Walk) -> list[Future[object]]:
+        """Return the futures that were created after setup and had no result during the walk, unless they failed."""
+        inert = (obj for node, obj in zip(walked.graph, walked.objects, strict=True) if node.kind is Kind.INERT)
+        unfinished = []
+        for obj in inert:
+            if issubclass(type(obj), Future) and self.baseline.index_of(obj) is None:
+                has_failed = obj.done() and (obj.cancelled() or obj.exception())
+                if not has_failed:
+                    unfinished.append(obj)
+        return unfinished
+
+    def _stepped_optimizer_positions(self) -> list[int]:
+        """Return the value of ``SnapshotNotes.stepped``."""
+        live_numbers = [number for number, _, _ in self._engine.objects.optimizers.all()]
+        stepped_numbers = (number for number in self._engine.rounds.stepped if number >= 0)
+        return [live_numbers.index(number) if number in live_numbers else -1 for number in stepped_numbers]
 
     def _follow_setup_loops(self) -> None:
         """Switch to the baseline that fits the present setup loops."""
@@ -263,23 +298,23 @@ class ProgramContents:
             self._first_graph = nodes.encode(self.baseline.graph)
 
     def _note_hidden(self, graph: nodes.Graph, counted: Sequence[int]) -> None:
-        first = self.baseline.graph
-        read_again = {id(graph[at]) for index in counted for at, _ in opaque.inside(graph, [index])}
+        baseline_graph = self.baseline.graph
+        reread_ids = {id(graph[inner_index]) for index in counted for inner_index, _ in opaque.inside(graph, [index])}
 
-        def is_hidden(node: nodes.GraphNode) -> bool:
+        def is_opaque(node: nodes.GraphNode) -> bool:
             is_hashed = node.kind in (Kind.UNKNOWN, Kind.LONG)
-            has_changed = is_hashed and node.first is not None and node.data != first[node.first].data
-            return (node.kind is Kind.HIDDEN or has_changed) and id(node) not in read_again
+            has_changed = is_hashed and node.first is not None and node.data != baseline_graph[node.first].data
+            return (node.kind is Kind.HIDDEN or has_changed) and id(node) not in reread_ids
 
-        labels = sorted({node.label for node in graph if node.kind >= Kind.LONG and is_hidden(node)})
+        labels = sorted({node.label for node in graph if node.kind >= Kind.LONG and is_opaque(node)})
         if labels != self._hidden_labels:
             self._hidden_labels = labels
-            named = (
-                f"{path} (a {node.label.rpartition(':')[2]})"
+            descriptions = (
+                f"{path} (a {_class_name(node)})"
                 for path, node in nodes.below(graph, [0])
-                if is_hidden(node) and BESIDE not in path[:1]
+                if is_opaque(node) and BESIDE not in path[:1]
             )
-            self.hidden = ", ".join(itertools.islice(named, 3))
+            self.hidden = ", ".join(itertools.islice(descriptions, _MAX_OPAQUE_NAMES))
 
     def note_updated(self, found: Walk, chosen: Mapping[int, int] | None = None) -> list[tuple[int, int]]:
         """Choose some small tensors on a device that the loop updates in place, such as the scales of FP8, for the
@@ -287,71 +322,98 @@ class ProgramContents:
         restored snapshot, with the nodes of this walk."""
         if not torch.cuda.is_initialized():
             return []
-        stored = {
-            at: each
-            for at, (node, each) in enumerate(zip(found.graph, found.objects, strict=True))
-            if node.kind is Kind.TENSOR and node.data[0] == ValueSource.STORED and type(each) is torch.Tensor
-            if each.is_cuda and not each.requires_grad and each.untyped_storage().nbytes() <= UPDATED_BYTES
-        }
+
+        candidates = {}
+        for index, (node, obj) in enumerate(zip(found.graph, found.objects, strict=True)):
+            if node.kind is not Kind.TENSOR:
+                continue
+            value_source = node.data[0]
+            if value_source != ValueSource.STORED or type(obj) is not torch.Tensor:
+                continue
+            if obj.is_cuda and not obj.requires_grad and obj.untyped_storage().nbytes() <= UPDATED_BYTES:
+                candidates[index] = obj
+
         if chosen is None:
-            keys = {id(each): key for key, each in self._updated.items()}
-            new = self._engine.steps << 32
-            lasting = spread([at for at, each in stored.items() if id(each) in self._stored_before])
-            chosen = {keys.get(id(stored[at]), new + at): at for at in lasting}
-        updated = {key: stored[at] for key, at in chosen.items() if at in stored}
-        if len(updated) != len(self._updated) or any(self._updated.get(at) is not t for at, t in updated.items()):
-            self._samples.pop(True, None)
-        self._updated, self._stored_before = updated, weakref.WeakValueDictionary({id(t): t for t in stored.values()})
+            existing_keys = {id(tensor): key for key, tensor in self._updated.items()}
+            new_key_base = self._engine.steps << 32
+            long_lived = spread([index for index, tensor in candidates.items() if id(tensor) in self._stored_before])
+            chosen = {existing_keys.get(id(candidates[index]), new_key_base + index): index for index in long_lived}
+
+        updated = {key: candidates[index] for key, index in chosen.items() if index in candidates}
+        is_same_count = len(updated) == len(self._updated)
+        if not is_same_count or any(self._updated.get(key) is not tensor for key, tensor in updated.items()):
+            self._samples.pop(True, None)  # the sample for ``with_buffers=True``
+        self._updated = updated
+        self._stored_before = weakref.WeakValueDictionary({id(tensor): tensor for tensor in candidates.values()})
         return [(key, chosen[key]) for key in updated]
 
     def fingerprint(self, *, with_buffers: bool = False) -> int | Late:
         """Return the fingerprint of the parameters, or a ``Late`` one from a device. 0 if they have none."""
         root = self._engine.objects.roots.in_use()
-        sample = self._samples.get(with_buffers)
+        cached = self._samples.get(with_buffers)
         if root is None:
             return 0
-        if sample is None or sample[0]() is not root or not sample[1].holds():
-            try:
-                made = Sample((root,), beside=self._updated if with_buffers else None)
-                sample = weakref.ref(root), made
-                self._samples[with_buffers] = sample
-            except CaptureError:
-                return 0
-        return sample[1].read()
+
+        if cached is not None:
+            root_ref, sample = cached
+            if root_ref() is root and sample.holds():
+                return sample.read()
+
+        try:
+            sample = Sample((root,), beside=self._updated if with_buffers else None)
+        except CaptureError:
+            return 0
+        self._samples[with_buffers] = (weakref.ref(root), sample)
+        del cached  # release the previous sample before reading
+        return sample.read()
 
     def forget(self) -> None:
         self._samples = {}
 
 
+def _class_name(node: nodes.GraphNode) -> str:
+    """Return the class in a node's ``module:class`` label."""
+    _, _, name = node.label.rpartition(":")
+    return name
+
+
 def _source_hashes(modules: Iterable[Mapping[str, object]]) -> dict[str, int]:
     """Return a hash of the file of each module that belongs to the program. ``modules``: their globals."""
-    found = {}
-    for names in modules:
-        path = names.get("__file__")
+    hashes = {}
+    for module_globals in modules:
+        path = module_globals.get("__file__")
         if type(path) is str and is_program(path):
             with contextlib.suppress(OSError):
-                found[str(names.get("__name__"))] = zlib.crc32(Path(path).read_bytes())
-    return found
+                hashes[str(module_globals.get("__name__"))] = zlib.crc32(Path(path).read_bytes())
+    return hashes
 
 
 def states_of(optimizer: torch.optim.Optimizer, number: int) -> Iterator[tuple[torch.Tensor, tuple[int, int, str]]]:
     """Yield the tensors of an optimizer's state, each with its place."""
-    parameters = (each for group in optimizer.param_groups for each in group["params"])
-    positions = {id(each): at for at, each in enumerate(parameters)}
+    parameters = (parameter for group in optimizer.param_groups for parameter in group["params"])
+    positions = {id(parameter): position for position, parameter in enumerate(parameters)}
     for parameter, state in optimizer.state.items():
-        for key, each in state.items() if type(state) is dict else ():
-            if isinstance(each, torch.Tensor):
-                yield each, (number, positions.get(id(parameter), -1), str(key))
+        if type(state) is not dict:
+            continue
+        for key, value in state.items():
+            if isinstance(value, torch.Tensor):
+                yield value, (number, positions.get(id(parameter), -1), str(key))
 
 
 def command_numbers() -> dict[str, float]:
     """Return the numbers in the command line, by their options. The rest is not captured, since it may hold secrets."""
     numbers = {}
-    for before, word in itertools.pairwise(sys.argv):
-        option, _, value = word.rpartition("=")
+    for previous, argument in itertools.pairwise(sys.argv):
+        option, _, value = argument.rpartition("=")
+        if not option:
+            if not previous.startswith("-"):
+                continue
+            option, _, _ = previous.partition("=")
+
         with contextlib.suppress(ValueError):
-            if (option or before.startswith("-")) and math.isfinite(number := float(value)):
-                numbers[option or before.partition("=")[0]] = int(number) if number.is_integer() else number
+            number = float(value)
+            if math.isfinite(number):
+                numbers[option] = int(number) if number.is_integer() else number
     return numbers
 
 
@@ -373,9 +435,11 @@ class Gradients:
 
     def are_spent(self, *, if_unknown: bool) -> bool:
         """Return whether the state at this head does without the gradients."""
-        known = self._engine.learned.get(_ARE_DROPPED)
-        self.are_watched = known is not False and self._exist()
-        self._are_left_out = self.are_watched and (if_unknown if known is None else known)
+        are_dropped = self._engine.learned.get(_ARE_DROPPED)
+        self.are_watched = are_dropped is not False and self._exist()
+        if are_dropped is None:
+            are_dropped = if_unknown
+        self._are_left_out = self.are_watched and are_dropped
         return self._are_left_out
 
     def were_dropped(self) -> bool:
@@ -387,4 +451,6 @@ class Gradients:
 
     def _exist(self) -> bool:
         objects = self._engine.objects
-        return any(each.is_leaf and each.grad is not None for each in objects.parameters(objects.modules()))
+        return any(
+            parameter.is_leaf and parameter.grad is not None for parameter in objects.parameters(objects.modules())
+        )

@@ -80,6 +80,7 @@ class ChangeCounter:
         session = agent_link.current()
         if session is None or session.watch is None:  # collectives are not recorded
             return
+
         reductions = session.watch.reductions
         is_reduced = reductions != self._reductions
         if self._was_reduced and not is_reduced:
@@ -108,27 +109,37 @@ class ChangeCounter:
     def _written(self) -> set[int]:
         """Return the indices of the watched parameters that have changed since the last update."""
         before = self._versions
-        if before is None or (now := _versions(self._watched or ())) == before:
+        if before is None:
             return set()
-        return {index for index, pair in enumerate(zip(before, now, strict=False)) if pair[0] != pair[1]}
+        current = _versions(self._watched or ())
+        if current == before:
+            return set()
+        return {index for index, (old, new) in enumerate(zip(before, current, strict=False)) if old != new}
 
     def _with_write(self, written: set[int]) -> ProgramChanges:
         totals = self._totals
-        new = written - self._written_last
-        if new:
+        newly_written = written - self._written_last
+        if newly_written:
             totals = replace(totals, writes=totals.writes + 1)
-        if len(new) > 1:
+        if len(newly_written) > 1:
             totals = replace(totals, large_writes=totals.large_writes + 1)
         return totals
 
     def watch(self, optimizer: torch.optim.Optimizer) -> None:
         """Choose the model's parameters that the optimizer updates itself. A framework whose optimizer has
         copies of them writes the originals after each step."""
-        held = {id(tensor) for group in optimizer.param_groups for tensor in group["params"]}
+        optimized_ids = {id(tensor) for group in optimizer.param_groups for tensor in group["params"]}
         modules = (module for root in self._roots for _, module in walk(root))
-        found = {id(each): each for module in modules for each in module._parameters.values() if id(each) in held}
-        plain = [each for each in found.values() if type(each) is torch.nn.Parameter and not each.is_inference()]
-        self._watched = plain[:: len(plain) // MAX_WATCHED + 1]
+        parameters = (parameter for module in modules for parameter in module._parameters.values())
+        optimized = {id(parameter): parameter for parameter in parameters if id(parameter) in optimized_ids}
+        plain = [
+            parameter
+            for parameter in optimized.values()
+            if type(parameter) is torch.nn.Parameter and not parameter.is_inference()
+        ]
+
+        stride = len(plain) // MAX_WATCHED + 1
+        self._watched = plain[::stride]
         self._rewrites.watch(plain)
 
 
@@ -174,12 +185,17 @@ class Divergence:
         before = self._versions
         if before is None:
             return
+
         self._versions = None
         self._steps_left -= 1
         written = {name for name, version in self._read_versions().items() if version != before.get(name, version)}
-        self._always_written = written if self._always_written is None else self._always_written & written
+        if self._always_written is None:
+            self._always_written = written
+        else:
+            self._always_written = self._always_written & written
+
         if self._steps_left == 0 and self._always_written:
-            self._found(f"its forward changes the parameter {min(self._always_written)}")
+            self._found(f"its forward pass modifies the parameter {min(self._always_written)}")
 
     def check_frameworks(self) -> None:
         """Ask the frameworks that wrap the models. Call this before a comparison."""

@@ -27,20 +27,25 @@ class ExitFlags:
     """The flags of the loops around ``frame``, as they are in ``found``."""
 
     def __init__(self, frame: FrameType | None, found: Walk) -> None:
-        running = stack(frame)
-        loops = [loop.statement.node for each in running for loop in function_of(each).running(each)]
-        tests = [node.test for loop in loops for node in _ends(loop)]
-        classes = {base for kind in set(map(type, found.objects)) for base in kind.__mro__}
-        owners: list[Mapping[str, object]] = [*(each.f_globals for each in running), *map(vars, classes)]
-        called = [code for code in _codes(_names(loops), owners) if _EXITS.intersection(code.co_names)]
-        self._names = _read_by(tests, owners).union(*(code.co_names for code in called))
-        inner = [node.test for loop in loops[-1:] for node in _ends(loop)]
-        self._of_each_step = _read_by(inner, owners) - _read_by([test for test in tests if test not in inner], owners)
-        self._numbers = _names(each for test in tests for each in _deciding(test))
+        callers = stack(frame)
+        loops = [loop.statement.node for caller in callers for loop in function_of(caller).running(caller)]
+        conditions = [node.test for loop in loops for node in _ends(loop)]
+
+        classes = {base for cls in set(map(type, found.objects)) for base in cls.__mro__}
+        namespaces: list[Mapping[str, object]] = [caller.f_globals for caller in callers]
+        namespaces += map(vars, classes)
+        exiting_code = [code for code in _codes(_names(loops), namespaces) if _EXITS.intersection(code.co_names)]
+        self._names = _read_by(conditions, namespaces).union(*(code.co_names for code in exiting_code))
+
+        innermost_conditions = [node.test for loop in loops[-1:] for node in _ends(loop)]
+        outer_conditions = [condition for condition in conditions if condition not in innermost_conditions]
+        self._of_each_step = _read_by(innermost_conditions, namespaces) - _read_by(outer_conditions, namespaces)
+        self._numbers = _names(operand for condition in conditions for operand in _deciding(condition))
         """A number is a flag only where it decides alone. Elsewhere it is a count."""
+
         nodes = [node for loop in loops for node in ast.walk(loop)]
-        counts = _names(node.target for node in nodes if isinstance(node, (ast.AugAssign, ast.For)))
-        self._limits = _names(tests) - counts
+        counters = _names(node.target for node in nodes if isinstance(node, (ast.AugAssign, ast.For)))
+        self._limits = _names(conditions) - counters
         self._before, self._lowest = self._read(found)
 
     def pass_innermost(self) -> None:
@@ -52,19 +57,24 @@ class ExitFlags:
         flags, limits = self._read(found)
         changed = [key for key, values in flags.items() if values - (self._before.get(key) or {False})]
         changed += [key for key, limit in limits.items() if limit < self._lowest.get(key, limit)]
-        return changed[0][1] if changed else ""
+        if not changed:
+            return ""
+        _, name = changed[0]
+        return name
 
     def _read(self, found: Walk) -> tuple[dict[Variable, set[bool]], dict[Variable, int]]:
         """Return the values of the flags, and the lowest value of each limit."""
         flags: dict[Variable, set[bool]] = {}
         limits: dict[Variable, int] = {}
         for node in found.graph[1:]:
-            for name, part in [*zip(node.names, node.values, strict=True), *zip(node.keys or (), node.items)]:  # noqa: B905
+            attributes = zip(node.names, node.values, strict=True)
+            entries = zip(node.keys or (), node.items, strict=False)
+            for name, value in [*attributes, *entries]:
                 if type(name) is str and name in self._names:
                     key = node.label, name
-                    flags.setdefault(key, set()).update(_truths(part, found, name in self._numbers))
-                    if type(part) is int and name in self._limits:
-                        limits[key] = min(part, limits.get(key, part))
+                    flags.setdefault(key, set()).update(_truths(value, found, name in self._numbers))
+                    if type(value) is int and name in self._limits:
+                        limits[key] = min(value, limits.get(key, value))
         return flags, limits
 
 
@@ -72,19 +82,21 @@ def _truths(part: Any, found: Walk, may_be_number: bool) -> Iterator[bool]:
     if part is None or type(part) is bool or (may_be_number and not is_node(part)):
         yield bool(part)
     elif is_node(part):
-        node = found.graph[part[0]]
-        value = found.objects[part[0]]
+        index = part[0]
+        node = found.graph[index]
+        value = found.objects[index]
         if node.kind is Kind.TENSOR and value is not None and value.numel() == 1 and not value.is_meta:
-            if (number := value.item()).real % 1 == 0 or may_be_number:  # a loss is no flag
+            number = value.item()
+            if number.real % 1 == 0 or may_be_number:  # a loss is no flag
                 yield bool(number)
         elif node.label == "builtins:list":
-            yield from (each for each in node.items if type(each) is bool)
+            yield from (item for item in node.items if type(item) is bool)
 
 
 def _ends(loop: ast.AST) -> Iterator[ast.If | ast.While]:
     for node in ast.walk(loop):
-        leaves = (type(each) in (ast.Break, ast.Return) or _name(each) in _EXITS for each in ast.walk(node))
-        if isinstance(node, ast.While) or (isinstance(node, ast.If) and any(leaves)):
+        exits = (type(child) in (ast.Break, ast.Return) or _name(child) in _EXITS for child in ast.walk(node))
+        if isinstance(node, ast.While) or (isinstance(node, ast.If) and any(exits)):
             yield node
 
 
@@ -94,7 +106,7 @@ def _deciding(test: ast.expr) -> Iterator[ast.expr]:
         case ast.Call(func=ast.Attribute(value=value, attr="item")):
             yield from _deciding(value)
         case ast.BoolOp(op=ast.Or(), values=values):
-            yield from (each for value in values for each in _deciding(value))
+            yield from (operand for value in values for operand in _deciding(value))
         case ast.Compare(left=left, comparators=[ast.Constant(value=0 | None)]):
             yield from _deciding(left)
         case ast.Compare(left=left, ops=[ast.Eq()], comparators=[ast.Constant(value=1)]):
@@ -111,7 +123,8 @@ def _name(node: ast.AST) -> object:
 
 
 def _names(trees: Iterable[ast.AST]) -> set[str]:
-    return {name for tree in trees for node in ast.walk(tree) if type(name := _name(node)) is str}
+    candidates = (_name(node) for tree in trees for node in ast.walk(tree))
+    return {name for name in candidates if type(name) is str}
 
 
 def _read_by(tests: list[ast.expr], owners: list[Mapping[str, object]]) -> set[str]:
@@ -122,5 +135,12 @@ def _read_by(tests: list[ast.expr], owners: list[Mapping[str, object]]) -> set[s
 
 def _codes(names: set[str], owners: list[Mapping[str, object]]) -> list[CodeType]:
     """Return the code of the functions, methods and properties with these names."""
-    named = (owner[name] for owner in owners for name in names.intersection(owner))
-    return [f.__code__ for each in named if inspect.isfunction(f := each.fget if type(each) is property else each)]
+    code_objects = []
+    for namespace in owners:
+        for name in names.intersection(namespace):
+            member = namespace[name]
+            if type(member) is property:
+                member = member.fget
+            if inspect.isfunction(member):
+                code_objects.append(member.__code__)
+    return code_objects

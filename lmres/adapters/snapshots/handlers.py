@@ -22,7 +22,7 @@ from lmres.system.log_output import say
 _ITEMS = None
 """The place of all items of a list or a set."""
 MAX_ITEMS = 256
-_UNREADABLE = "its variables cannot be read"
+_UNREADABLE = "failed to read the program's variables"
 
 
 class HandlerChanges:
@@ -55,34 +55,50 @@ class HandlerChanges:
 
     def note_signal(self, frame: FrameType | None) -> None:
         self._signalled_at = self._engine.steps
-        if self._flags is None and self.is_training and (found := self._walk(frame)) is not None:
-            self.hide(found)
-            self._flags = self._engine.tried(_UNREADABLE, ExitFlags, frame, found)
+        if self._flags is not None or not self.is_training:
+            return
+
+        walked = self._walk(frame)
+        if walked is not None:
+            self.hide(walked)
+            self._flags = self._engine.tried(_UNREADABLE, ExitFlags, frame, walked)
 
     def changed_flag(self, frame: FrameType) -> str:
         """Return the name of a flag that can end the loop and has changed since a signal, "" if there is none."""
-        if self._flags is None or (found := self._walk(frame)) is None:
+        if self._flags is None:
             return ""
-        self.hide(found)
-        may_come = any(type(new) is bool for changes in self._changes.values() for _, new in changes.values())
-        if is_over := not may_come and self._engine.steps > self._signalled_at + FORGOTTEN_AFTER:
+        walked = self._walk(frame)
+        if walked is None:
+            return ""
+        self.hide(walked)
+
+        has_pending_flag = any(type(new) is bool for changes in self._changes.values() for _, new in changes.values())
+        is_expired = not has_pending_flag and self._engine.steps > self._signalled_at + FORGOTTEN_AFTER
+        if is_expired:
             self._flags.pass_innermost()
-        name: str = self._engine.tried(_UNREADABLE, self._flags.changed, found) or ""
-        if is_over and not name:
+
+        name: str = self._engine.tried(_UNREADABLE, self._flags.changed, walked) or ""
+        if is_expired and not name:
             self._flags = None
         return name
 
     def objection(self, frame: FrameType) -> str:
         """Return why the present state must not be captured, "" if it may."""
-        why = ""
-        if name := self.changed_flag(frame):
-            why = f"'{name}' has changed after a signal, and can end the loop"
-        elif self._signals is not None and (name := self._signals.unseen):
-            why = f"the handler of {name} has run before lmres could watch it, and what it has changed can end the loop"
-        if why and why != self._told:
-            self._told = why
-            say(f"lmres: {why}. No step from {self._engine.steps} on is captured while it may still do so")
-        return why
+        reason = ""
+        if flag := self.changed_flag(frame):
+            reason = f"the variable '{flag}' changed after a signal and can end the training loop"
+        elif self._signals is not None and (signal_name := self._signals.unseen):
+            reason = (
+                f"the {signal_name} handler ran before lmres could track it, and its changes can end the training loop"
+            )
+
+        if reason and reason != self._told:
+            self._told = reason
+            say(
+                f"lmres: {reason}. Snapshots are suspended from step {self._engine.steps} on while that is the case,"
+                " because a resumed run could stop early"
+            )
+        return reason
 
     def run_handler(self, call: Callable[[], object], frame: FrameType | None) -> None:
         self.note_signal(frame)
@@ -90,65 +106,83 @@ class HandlerChanges:
         try:
             call()
         finally:
-            if before is not None and (after := self._walk(frame)) is not None:
-                self._note(dict(_by_object(before)), after)
+            if before is not None:
+                after = self._walk(frame)
+                if after is not None:
+                    self._note(dict(_by_object(before)), after)
 
     def has_changes(self, frame: FrameType) -> bool:
         """Return whether a variable is still as a handler has set it."""
-        if self._changes and (found := self._walk(frame)) is not None:
-            self.hide(found)
+        if self._changes:
+            walked = self._walk(frame)
+            if walked is not None:
+                self.hide(walked)
         return any(self._changes.values())
 
     def hide(self, found: Walk) -> None:
         """Put the earlier values into a graph."""
-        for key, node in _by_object(found) if self._changes else ():
-            if (changes := self._changes.get(key)) is not None:
-                now = _places(node)
-                self._changes[key] = {at: pair for at, pair in changes.items() if _is(now.get(at, MISSING), pair[1])}
-                _put(node, now | {at: old for at, (old, _) in self._changes[key].items()})
+        if not self._changes:
+            return
+
+        for key, node in _by_object(found):
+            changes = self._changes.get(key)
+            if changes is None:
+                continue
+            current = _places(node)
+            self._changes[key] = {
+                member: (old, new) for member, (old, new) in changes.items() if _is(current.get(member, MISSING), new)
+            }
+            originals = {member: old for member, (old, _) in self._changes[key].items()}
+            _put(node, current | originals)
 
     def _walk(self, frame: FrameType | None) -> Walk | None:
         if not (self.is_protected and self._contents.set_up):
             return None
-        found: Walk | None = self._engine.tried(_UNREADABLE, self._contents.walk, scopes(frame))
-        return found
+        walked: Walk | None = self._engine.tried(_UNREADABLE, self._contents.walk, scopes(frame))
+        return walked
 
     def _note(self, before: dict[tuple[int, str], GraphNode], after: Walk) -> None:
         for key, node in _by_object(after):
             if key not in before:
                 continue
-            then = _places(before[key])
-            for at, new in _places(node).items():
-                old = then.get(at, MISSING)
-                is_plain = not any(map(is_node, old if at is _ITEMS and old is not MISSING else [old]))
-                if is_plain and not same(old, new):
-                    changes = self._changes.setdefault(key, {})
-                    changes[at] = changes.get(at, (old,))[0], new
+            previous = _places(before[key])
+            for member, new in _places(node).items():
+                old = previous.get(member, MISSING)
+                old_values = old if member is _ITEMS and old is not MISSING else [old]
+                if any(map(is_node, old_values)) or same(old, new):
+                    continue
+                changes = self._changes.setdefault(key, {})
+                original, _ = changes.get(member, (old, new))
+                changes[member] = (original, new)
 
 
 def _by_object(found: Walk) -> Iterator[tuple[tuple[int, str], GraphNode]]:
-    for each, node in zip(found.objects[1:], found.graph[1:], strict=True):
+    for obj, node in zip(found.objects[1:], found.graph[1:], strict=True):
         if node.kind in (Kind.SCOPE, Kind.OBJECT) and len(node.items) <= MAX_ITEMS:
-            if type(each) is Scope:
-                owner = each.frame if each.names is None else each.names
+            if type(obj) is not Scope:
+                owner = obj
+            elif obj.names is None:
+                owner = obj.frame
             else:
-                owner = each
+                owner = obj.names
             yield (id(owner), node.label), node
 
 
 def _places(node: GraphNode) -> dict[Any, Any]:
-    found: dict[Any, Any] = dict(zip(node.names, node.values, strict=True))
+    members: dict[Any, Any] = dict(zip(node.names, node.values, strict=True))
     if node.keys is not None and not any(map(is_node, node.keys)):
-        return found | {(key,): item for key, item in zip(node.keys, node.items, strict=True)}
-    return found | ({_ITEMS: list(node.items)} if node.keys is None and node.kind is Kind.OBJECT else {})
+        return members | {(key,): item for key, item in zip(node.keys, node.items, strict=True)}
+    if node.keys is None and node.kind is Kind.OBJECT:
+        members[_ITEMS] = list(node.items)
+    return members
 
 
 def _put(node: GraphNode, places: dict[Any, Any]) -> None:
-    places = {at: value for at, value in places.items() if value is not MISSING}
-    node.names = [at for at in places if type(at) is str]
-    node.values = [places[at] for at in node.names]
+    places = {member: value for member, value in places.items() if value is not MISSING}
+    node.names = [member for member in places if type(member) is str]
+    node.values = [places[member] for member in node.names]
     if node.keys is not None and not any(map(is_node, node.keys)):
-        node.keys = [at[0] for at in places if type(at) is tuple]
+        node.keys = [member[0] for member in places if type(member) is tuple]  # dictionary keys are wrapped in 1-tuples
         node.items = [places[key,] for key in node.keys]
     node.items = places.get(_ITEMS, node.items)
 

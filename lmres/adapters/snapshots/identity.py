@@ -57,7 +57,8 @@ def _sample_weights(objects: ProgramObjects) -> list[list[float]]:
     groups = (group for optimizer in objects.optimizers for group in optimizer.param_groups)
     samples = []
     with quiet():
-        for parameter in spread([each for group in groups for each in group["params"]]):
+        parameters = [parameter for group in groups for parameter in group["params"]]
+        for parameter in spread(parameters):
             values = []
             with contextlib.suppress(CaptureError, RuntimeError, ValueError):  # lazy, or on the meta device
                 if parameter.is_floating_point() and _has_memory(parameter):

@@ -51,7 +51,7 @@ class OwnCheckpoints:
         self._job_began_s = job_began_s
         for name in checkpoints.OPENERS:
             patches.wrap(table.FILES, torch.serialization, name, self._noticing)
-        checkpoints.around_each(self._noticing, "the program's own checkpoints are not noticed")
+        checkpoints.around_each(self._noticing, "the program's own checkpoints are not detected")
 
     def register_save_hook(self, hook: Callable[[bool], None]) -> None:
         """Call ``hook`` before every save, in any phase and thread, with whether the save runs in the background."""
@@ -70,30 +70,37 @@ class OwnCheckpoints:
             self.before_load = set()
 
     def _noticing(self, original: Callable[..., object], saves: bool = True) -> Callable[..., object]:
-        def call(*args: object, **kwargs: object) -> object:
-            if not any(issubclass(type(each), io.BytesIO) for each in args) or not _is_pickling(sys._getframe(1)):
-                path = next(filter(None, map(_path_of, (*args, *kwargs.values()))), "")
-                if not saves or any(type(each) is str and each == "rb" for each in args[1:]):
+        def wrapper(*args: object, **kwargs: object) -> object:
+            uses_buffer = any(issubclass(type(arg), io.BytesIO) for arg in args)
+            if not uses_buffer or not _is_pickling(sys._getframe(1)):
+                paths = map(_path_of, (*args, *kwargs.values()))
+                path = next(filter(None, paths), "")
+                is_load = not saves or any(type(arg) is str and arg == "rb" for arg in args[1:])
+                if is_load:
                     self._loading(path)
                 else:
                     self._saving(path, is_async=getattr(original, "__name__", "") == "async_save")
             return original(*args, **kwargs)
 
-        return call
+        return wrapper
 
     def _loading(self, path: str) -> None:
         if self._on_load is not None:
             self._on_load(path)
+
         if self._engine.phase == "setup" and self.before_load is None:
-            running = scopes(sys._getframe()).values() if self._engine.resume_step else ()
-            found = [each for scope in running for each in scope.variables().items()]
-            self.before_load = {(name, value) for name, value in found if type(value) in (int, float, bool)}
+            active_scopes = scopes(sys._getframe()).values() if self._engine.resume_step else ()
+            variables = [item for scope in active_scopes for item in scope.variables().items()]
+            self.before_load = {(name, value) for name, value in variables if type(value) in (int, float, bool)}
+
         if path and self._engine.phase not in ("seek", "live"):
             try:
-                written_s = os.stat(path).st_mtime  # noqa: PTH116
+                modified_s = os.stat(path).st_mtime  # noqa: PTH116
             except (OSError, ValueError):  # the program's own call says that
-                written_s = 0.0
-            self._report.loads(path, written_s if written_s >= self._job_began_s else 0.0)
+                modified_s = 0.0
+            if modified_s < self._job_began_s:
+                modified_s = 0.0
+            self._report.loads(path, modified_s)
 
     def _saving(self, path: str, *, is_async: bool) -> None:
         for hook in self._save_hooks:
@@ -131,22 +138,26 @@ def step_of(
 ) -> int:
     """Return the step of the checkpoint that the set-up has loaded, 0 if nothing shows it. ``held``: all objects of the
     program. ``found``: how its variables differ from the captured ones."""
-    models = [each for each in held if issubclass(type(each), torch.nn.Module)]
-    if captured.loaded.meta["roots"]:
-        first = captured.loaded.meta["roots"][0]["class"]
-    else:
-        first = ""
-    for model in [each for each in models if class_name(each) == first][:1]:
+    models = [obj for obj in held if issubclass(type(obj), torch.nn.Module)]
+    captured_roots = captured.loaded.meta["roots"]
+    root_class = captured_roots[0]["class"] if captured_roots else ""
+    matching_models = [model for model in models if class_name(model) == root_class]
+    if matching_models:
         with contextlib.suppress(CaptureError):
-            if (saved := hashes.step_saved_with(fingerprint([model]))) is not None:
-                return saved
-    made = step_of_optimizers(objects, models)
-    then = captured.step_of_optimizers()
-    if made and then:  # the optimizers have not counted the steps that a gradient scaler skipped
-        return captured.step + made - then
-    if (counted := step_of_counters(found, captured.step)) is not None:
-        return counted
-    has_weights = any(_has_captured_weights(each, captured) for each in models if class_name(each) == first)
+            saved_step = hashes.step_saved_with(fingerprint(matching_models[:1]))
+            if saved_step is not None:
+                return saved_step
+
+    loaded_count = step_of_optimizers(objects, models)
+    captured_count = captured.step_of_optimizers()
+    if loaded_count and captured_count:  # the optimizers have not counted the steps that a gradient scaler skipped
+        return captured.step + loaded_count - captured_count
+
+    counter_step = step_of_counters(found, captured.step)
+    if counter_step is not None:
+        return counter_step
+
+    has_weights = any(_has_captured_weights(model, captured) for model in matching_models)
     return captured.step if has_weights else 0
 
 
@@ -154,9 +165,9 @@ def _has_captured_weights(model: torch.nn.Module, captured: Captured) -> bool:
     """Return whether all trained parameters of a model are equal to those of the snapshot's first model."""
     items = dict(captured.loaded.meta["roots"][0]["parameters"])
     trained = {
-        name: getattr(each, "_local_tensor", each).detach()
-        for name, each in model.named_parameters()
-        if each.requires_grad
+        name: getattr(parameter, "_local_tensor", parameter).detach()
+        for name, parameter in model.named_parameters()
+        if parameter.requires_grad
     }
     for name, weights in trained.items():
         stored = captured.loaded.tensors.get(items.get(name, ""))
@@ -172,20 +183,27 @@ def _has_captured_weights(model: torch.nn.Module, captured: Captured) -> bool:
 
 def step_of_optimizers(objects: ProgramObjects, models: Iterable[torch.nn.Module]) -> int | None:
     """Return the step count that the frameworks or the optimizers keep, None if they keep none."""
-    counted = [made for each in models if (made := framework_of(each).steps_made(each)) is not None]
-    states = (state for optimizer in objects.optimizers for state in optimizer.state.values() if type(state) is dict)
-    return max(counted or [int(state["step"]) for state in states if "step" in state], default=None)
+    framework_counts = (framework_of(model).steps_made(model) for model in models)
+    counts = [count for count in framework_counts if count is not None]
+    if not counts:
+        states = (state for optimizer in objects.optimizers for state in optimizer.state.values())
+        counts = [int(state["step"]) for state in states if type(state) is dict and "step" in state]
+    return max(counts, default=None)
 
 
 def step_of_counters(found: Iterable[VariableDifference], step: int) -> int | None:
     """Return the step of a loaded checkpoint by the numbers that had grown until the captured ``step``, and that the
     load has changed. It is later only if all of them are. None: there are none."""
-    counters = [
-        each for each in found if not each.is_settled and type(each.first) is type(each.then) is type(each.now) is int
-    ]
-    counters = [each for each in counters if each.then > each.first and each.now != each.first]
+    counters = []
+    for variable in found:
+        if variable.is_settled:
+            continue
+        is_integer = type(variable.first) is type(variable.then) is type(variable.now) is int
+        if is_integer and variable.then > variable.first and variable.now != variable.first:
+            counters.append(variable)
+
     if not counters:
         return None
-    if any(each.now < each.then for each in counters):
+    if any(counter.now < counter.then for counter in counters):
         return 0
-    return next((each.now for each in counters if each.then == step), step + 1)
+    return next((counter.now for counter in counters if counter.then == step), step + 1)

@@ -34,8 +34,10 @@ class WorkerPause:
         self._round_s = round_s
         self._ignored = 0
         """A request that came too late, or has lasted too long."""
-        self._saved = self._last = 0
-        """In a rehearsal, the step that is saved and the one at which the worker pauses."""
+        self._saved = 0
+        """In a rehearsal, the step that is saved."""
+        self._last = 0
+        """In a rehearsal, the step at which the worker pauses."""
 
     @property
     def limit_s(self) -> float:
@@ -47,38 +49,42 @@ class WorkerPause:
         return self._saved > 0 and self._agent.pause_at() in (NEXT, self._saved)
 
     def is_asked(self, step: int) -> bool:
-        requested = self._agent.pause_at()
-        return requested not in (0, self._ignored) and requested <= max(step, NEXT)
+        requested_step = self._agent.pause_at()
+        return requested_step not in (0, self._ignored) and requested_step <= max(step, NEXT)
 
     def pause(self, step: int, save: Callable[[], bool]) -> None:
         """Pause until the agent lets go. ``save`` is called until it returns True (saved) or raises CanNotSave."""
-        agent = self._agent
+        reporter = self._agent
         has_reported = False
-        marked_s = float("-inf")
-        began_s = time.monotonic()
-        while 0 < (requested := agent.pause_at()) <= step:
+        last_progress_s = float("-inf")
+        start_s = time.monotonic()
+
+        while 0 < (requested_step := reporter.pause_at()) <= step:
             now_s = time.monotonic()
-            is_rehearsal = requested == self._saved
-            is_past = NEXT < requested < step
+            is_rehearsal = requested_step == self._saved
+            is_past = NEXT < requested_step < step
             if is_rehearsal and step < self._last:
                 return
-            if now_s >= began_s + self.limit_s or (is_past and not is_rehearsal):
-                self._ignored = requested
+
+            if now_s >= start_s + self.limit_s or (is_past and not is_rehearsal):
+                self._ignored = requested_step
                 self._saved = 0
                 if is_past:
-                    agent.paused(step, not_before=step + 1)
+                    reporter.paused(step, not_before=step + 1)
                 elif has_reported:
-                    agent.goes_on(step)
+                    reporter.goes_on(step)
                 return
+
             if is_rehearsal and not has_reported:
-                agent.paused(requested)
+                reporter.paused(requested_step)
                 has_reported = True
-            elif requested == step and not has_reported:
-                began_s += device_waits.wait_for_device()
+            elif requested_step == step and not has_reported:
+                start_s += device_waits.wait_for_device()
                 has_reported = self._save(step, save)
-            if now_s - marked_s >= _MARK_S:
-                marked_s = now_s
-                agent.alive()
+
+            if now_s - last_progress_s >= _MARK_S:
+                last_progress_s = now_s
+                reporter.alive()
             time.sleep(_POLL_S)
         self._saved = 0
 
@@ -89,11 +95,12 @@ class WorkerPause:
                 return False
         except VaultAway:  # try again with the next vault
             return False
-        except CanNotSave as problem:
-            self._agent.paused(step, problem=str(problem))
+        except CanNotSave as error:
+            self._agent.paused(step, problem=str(error))
         else:
-            if beyond := self._agent.beyond():
-                self._saved, self._last = step, step + beyond
+            if extra_steps := self._agent.beyond():
+                self._saved = step
+                self._last = step + extra_steps
             else:
                 self._agent.paused(step)
         return True

@@ -52,10 +52,12 @@ class ReplayRunner:
             self._guarded(player.end_looking)
         if not step or not player.is_due(step) or step == self._replayed_step:
             return 0.0
-        self._replayed_step, began_s = step, time.perf_counter()
+
+        self._replayed_step = step
+        start_s = time.perf_counter()
         with profiled("lmres::replay"):
             self._guarded(lambda: player.at_boundary(step, list(self._engine.objects.roots), arguments))
-        return time.perf_counter() - began_s + player.take_device_s()
+        return time.perf_counter() - start_s + player.take_device_s()
 
     def stepped(self, step: int) -> None:
         if step == self._replayed_step + 1 and self.player is not None and self.player.devices:

@@ -20,7 +20,7 @@ def is_permanent(error: Exception) -> bool:
 def reason_of(error: Exception) -> str:
     if isinstance(error, LmresError):
         return str(error)
-    return f"the capture failed: {describe(error)}"
+    return f"failed to capture a snapshot: {describe(error)}"
 
 
 class CaptureRetry:
@@ -43,9 +43,11 @@ class CaptureRetry:
         if not self.reason:
             self._report.off(f"{reason_of(error)}. Snapshots will be retried", is_final=False)
         self.reason = reason_of(error)
+
         # An attempt that times out blocks the training, so such attempts must be rarer.
         first_delay_s = error.seconds if isinstance(error, TookTooLong) else FIRST_DELAY_S
-        self._retry_at_s = self._clock() + first_delay_s * 2 ** min(self._failures, MAX_DOUBLINGS)
+        delay_s = first_delay_s * 2 ** min(self._failures, MAX_DOUBLINGS)
+        self._retry_at_s = self._clock() + delay_s
         self._failures += 1
         self.is_suspended = True
 

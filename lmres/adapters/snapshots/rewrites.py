@@ -49,7 +49,8 @@ class RewriteCounter:
     def watch(self, parameters: Sequence[torch.Tensor]) -> None:
         """Sample some of these parameters from now on, spread over the model, and release the earlier ones."""
         with torch._C.DisableTorchFunction():
-            by_address = {each.data_ptr(): each for each in parameters if _can_sample(each)}  # tied weights count once
+            # Tied weights count once.
+            by_address = {parameter.data_ptr(): parameter for parameter in parameters if _can_sample(parameter)}
         distinct = list(by_address.values())
         count = min(SAMPLED_TENSORS, len(distinct))
         self._parameters = [distinct[index * len(distinct) // count] for index in range(count)]
@@ -62,26 +63,31 @@ class RewriteCounter:
         self._pending.extend(self._present_gap())
         self._after_update = None
         while self._pending and all(sample.has_arrived for sample in self._pending[0]):
-            self._count += _is_rewritten(*self._pending.popleft())
+            if _is_rewritten(*self._pending.popleft()):
+                self._count += 1
 
     def deferred_count(self) -> Callable[[], int]:
         """Return a function that gives the count as of now. Only that function may wait for a GPU."""
         count = self._count
         gaps = [*self._pending, *self._present_gap()]
-        return lambda: count + sum(_is_rewritten(*gap) for gap in gaps)
+        return lambda: count + sum(1 for gap in gaps if _is_rewritten(*gap))
 
     def _present_gap(self) -> list[tuple[_Sample, _Sample]]:
         """Return the sample after the last update together with a new one, if there are both."""
         before = self._after_update
-        if before is None or (now := self._take_sample()) is None:
+        if before is None:
             return []
-        return [(before, now)]
+        current = self._take_sample()
+        if current is None:
+            return []
+        return [(before, current)]
 
     def _take_sample(self) -> _Sample | None:
         """Views are not kept: the program may replace ``.data``, and expects the old memory to be freed."""
         parameters = self._parameters
         if len(parameters) < 2:
             return None
+
         with quiet():
             try:
                 views = [_spread_elements(parameter) for parameter in parameters]
@@ -101,7 +107,9 @@ def _can_sample(parameter: torch.Tensor) -> bool:
 def _spread_elements(parameter: torch.Tensor) -> torch.Tensor:
     """Return a view of evenly spaced elements, in the order of the tensor's memory."""
     elements = parameter.numel()
-    return parameter.as_strided((min(elements, SAMPLED_ELEMENTS),), (max(1, elements // SAMPLED_ELEMENTS),))
+    count = min(elements, SAMPLED_ELEMENTS)
+    stride = max(1, elements // SAMPLED_ELEMENTS)
+    return parameter.as_strided((count,), (stride,))
 
 
 def _is_rewritten(before: _Sample, after: _Sample) -> bool:
@@ -109,9 +117,12 @@ def _is_rewritten(before: _Sample, after: _Sample) -> bool:
     new = after.read()
     if old == new or before.sizes != after.sizes:
         return False
-    changed = 0
+
+    changed_count = 0
     start = 0
     for size in before.sizes:
-        changed += old[start : start + size] != new[start : start + size]
-        start += size
-    return changed > 1
+        end = start + size
+        if old[start:end] != new[start:end]:
+            changed_count += 1
+        start = end
+    return changed_count > 1

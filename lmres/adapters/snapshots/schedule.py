@@ -83,6 +83,7 @@ class SnapshotSchedule:
             self.pace.follow(agreed.interval)
             if self.pace.is_measured:
                 self._on_intervals(self.pace.interval, agreed.replay_interval)
+
         if self.is_forced(step):
             if self._may_force:
                 return Urgency.FORCED
@@ -118,7 +119,8 @@ class SnapshotSchedule:
 
     def left_out(self, step: int) -> None:
         """Note that all ranks leave this step out, so that it does not count as missed."""
-        self._last_step, self._held_by = step, self._vault.pid
+        self._last_step = step
+        self._held_by = self._vault.pid
 
     def withdrawn(self, step: int) -> None:
         """Note that a sealed snapshot is of no use after all."""
@@ -132,12 +134,14 @@ class SnapshotSchedule:
     def began(self, step: int, modules: int) -> None:
         """Note that a capture begins, and measure what protection has cost since the last one."""
         self._shortage = None
-        span = self.meter.cut(steps=max(1, self._steps), steps_s=self._steps * (modules * INNER_CALL_S + STEP_S))
+        patch_overhead_s = self._steps * (modules * INNER_CALL_S + STEP_S)
+        span = self.meter.cut(steps=max(1, self._steps), steps_s=patch_overhead_s)
         if self._is_measuring:
             self.pace.passed(span)
             if self.pace.choice.steps > self.pace.interval:
                 self._request_step(step)  # a slower rank hears of the longer interval first, and would skip this step
             self.send_pace()
+
         self._is_measuring = True
         self._steps = 0
         self._last_step = step
@@ -145,7 +149,8 @@ class SnapshotSchedule:
 
     def sealed(self, *, blocking_s: float, beside_s: float) -> None:
         """Note that the vault has a snapshot, for which the program has waited and a thread has worked so long."""
-        self._may_force, self._held_by = True, self._vault.pid
+        self._may_force = True
+        self._held_by = self._vault.pid
         self.meter.capture_s += blocking_s
         self.meter.copy_s += beside_s
 
@@ -178,8 +183,8 @@ class SnapshotSchedule:
 
     def has_news(self) -> bool:
         """Return whether steps have become too slow for the interval, or the cost is stale. Then call ``send_pace``."""
-        since_s = self.meter.since_s
-        return self.pace.is_late(steps=self._steps, since_s=since_s) or since_s > self._told_s + STALE_S
+        elapsed_s = self.meter.since_s
+        return self.pace.is_late(steps=self._steps, since_s=elapsed_s) or elapsed_s > self._told_s + STALE_S
 
     def send_pace(self) -> None:
         meter = self.meter
@@ -191,9 +196,10 @@ class SnapshotSchedule:
         """Return the last step before this one that all ranks were to capture, if this rank has not, or has
         discarded it, or has a new vault; else 0. No capture may be in progress."""
         extra_step = self._vault.agreed.extra_step
-        due = max(self.pace.due_before(step), extra_step if extra_step < step else 0)
-        if due > max(self._last_step, started_at):
-            return due
+        past_extra_step = extra_step if extra_step < step else 0
+        due_step = max(self.pace.due_before(step), past_extra_step)
+        if due_step > max(self._last_step, started_at):
+            return due_step
         if self._held_by != self._vault.pid:
             return self._last_step
         return 0
@@ -206,6 +212,7 @@ class SnapshotSchedule:
         vault = self._vault
         if self._last_step > 0 and not self._has_reported_overdue:
             self._watch_shortage(step, is_put_off=is_put_off or is_suspended)
+
         extra_step = pace.extra_step(step, self._step_s())
         if extra_step is None or missed == self._replaced_miss:
             return
@@ -221,6 +228,7 @@ class SnapshotSchedule:
         if is_put_off or self._vault.has_grant():
             self._shortage = None
             return
+
         if self._shortage is None:
             self._shortage = BufferShortage(step, self.meter.since_s)
         shortage = self._shortage

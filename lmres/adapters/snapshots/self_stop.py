@@ -50,17 +50,23 @@ class Stop(NamedTuple):
 
     @staticmethod
     def of(learned: Mapping[str, Any], step: int) -> Stop:
-        found = Stop(*learned.get(STOP, (step,)))
-        return found if found.step == step else Stop(step)
+        stop = Stop(*learned.get(STOP, (step,)))
+        return stop if stop.step == step else Stop(step)
 
     def needs_own_checkpoint(self, at_set_up: Collection[VariableDifference]) -> bool:
         """Return whether only a program that begins by itself would go on. It has loaded a checkpoint of this step, so
         a number that differs belongs to one job, such as its first step. A counter may be off by one."""
-        names = {name.lstrip(".") for name in self.names}
-        numbers = (each for each in at_set_up if type(each.then) is type(each.now) is int)
-        others = (each.path.replace(" ", ".") for each in numbers if abs(each.then - each.now) > 1)
-        is_of_job = self.cause == "limit" and any(path.rpartition(".")[2] in names for path in others)
-        return is_of_job or self.cause == "other"
+        if self.cause != "limit":
+            return self.cause == "other"
+
+        limit_names = {name.lstrip(".") for name in self.names}
+        for variable in at_set_up:
+            is_integer = type(variable.then) is type(variable.now) is int
+            if is_integer and abs(variable.then - variable.now) > 1:
+                _, _, name = variable.path.replace(" ", ".").rpartition(".")
+                if name in limit_names:
+                    return True
+        return False
 
 
 class Causes:
@@ -77,34 +83,48 @@ class Causes:
         would run again with it."""
         if any(isinstance(statement.node, (ast.If, ast.While)) for _, statement in calls_to(frame)):
             return self.of(frame, found, step)
-        stop = self.of(frame, found, step) if found.statement not in self._unclocked else None  # it may end each step
-        if stop is not None and stop.cause == "clock":
+        if found.statement in self._unclocked:  # it may end each step
+            return None
+        stop = self.of(frame, found, step)
+        if stop.cause == "clock":
             return stop
         return None
 
     def of(self, frame: FrameType, found: Exit, step: int) -> Stop:
-        test = getattr(found.statement.node, "test", None)
+        condition = getattr(found.statement.node, "test", None)
         function = function_of(frame)
-        if test is None:
+        if condition is None:
             return Stop(step)
+
         walked = self._contents.walk(scopes(frame))
-        is_header = isinstance(found.statement.node, ast.While)
+        is_while_condition = isinstance(found.statement.node, ast.While)
         clocked = Clocked(frame, walked)
-        if not (names := clocked.names(test, function)):
+        clock_names = clocked.names(condition, function)
+        if not clock_names:
             self._unclocked.add(found.statement)
         if has_finished(walked.objects):
             return Stop(step)
-        if limit := next(_limits(test, function, clocked, is_true=not is_header), None):
-            self._reached = Stop(step, "limit", limit) if names else self._reached
-            return Stop(step, "limit", limit)
+
+        limit_names = next(_limits(condition, function, clocked, is_true=not is_while_condition), None)
+        if limit_names:
+            stop = Stop(step, "limit", limit_names)
+            if clock_names:
+                self._reached = stop
+            return stop
         if self._reached.step == step:
             return self._reached
-        first = _places(baseline := self._contents.baseline.graph, names)
-        flags = {key: bool(_number(each)) for key, each in small_values(walked, names).items() if _is_flag(each)}
-        if names and (not flags or any(truth != (first.get(key) in (True, 1)) for key, truth in flags.items())):
-            return Stop(step, "clock", sorted(names - {""}))
-        before = Walk(graph=baseline, objects=[None] * len(baseline), tensors={}, parts={})
-        is_early = not is_header or ExitFlags(frame, walked).changed(before)
+
+        baseline = self._contents.baseline.graph
+        initial_values = _places(baseline, clock_names)
+        flags = {
+            key: bool(_number(value)) for key, value in small_values(walked, clock_names).items() if _is_flag(value)
+        }
+        has_changed_flag = any(is_set != (initial_values.get(key) in (True, 1)) for key, is_set in flags.items())
+        if clock_names and (not flags or has_changed_flag):
+            return Stop(step, "clock", sorted(clock_names - {""}))
+
+        baseline_walk = Walk(graph=baseline, objects=[None] * len(baseline), tensors={}, parts={})
+        is_early = not is_while_condition or ExitFlags(frame, walked).changed(baseline_walk)
         return Stop(step, "other" if is_early else "")
 
 
@@ -112,32 +132,37 @@ def _limits(
     test: ast.expr, within: Function, clocked: Clocked, *, is_true: bool, depth: int = 0
 ) -> Iterator[list[str]]:
     """Yield the names in each comparison that alone makes a condition true, or false, and that stays so."""
-    parts: list[tuple[ast.expr, Function]] = []
+    subexpressions: list[tuple[ast.expr, Function]] = []
     match test:
         case ast.UnaryOp(op=ast.Not(), operand=operand):
-            parts = [(operand, within)]
+            subexpressions = [(operand, within)]
             is_true = not is_true
         case ast.BoolOp(op=op, values=values) if isinstance(op, ast.Or) is is_true:
-            parts = [(each, within) for each in values]
-        case ast.Call(func=called, args=arguments):  # such as ``any_rank(x)`` and ``flag.item()``
-            parts = [(each, within) for each in (*arguments, getattr(called, "value", called))]
+            subexpressions = [(child, within) for child in values]
+        case ast.Call(func=callee, args=arguments):  # such as ``any_rank(x)`` and ``flag.item()``
+            subexpressions = [(child, within) for child in (*arguments, getattr(callee, "value", callee))]
         case ast.List(elts=items):
-            parts = [(each, within) for each in items]
+            subexpressions = [(child, within) for child in items]
         case ast.Compare(left=ast.Call() as left, comparators=[ast.Constant(value=0)]):
-            parts = [(left, within)]
+            subexpressions = [(left, within)]
         case ast.Compare() | ast.BoolOp():
             nodes = list(ast.walk(test))
             frame = clocked.running[within]
-            if not any(isinstance(each, (ast.Call, ast.Mod)) for each in nodes) and not clocked.names(test, within):
+            has_call_or_modulo = any(isinstance(node, (ast.Call, ast.Mod)) for node in nodes)
+            if not has_call_or_modulo and not clocked.names(test, within):
                 with contextlib.suppress(NameError, AttributeError, TypeError, LookupError):  # it was not evaluated
                     code = compile(ast.Expression(test), "<lmres>", "eval")
                     if bool(eval(code, frame.f_globals, scope_of(frame).variables())) is is_true:
                         yield sorted(set(filter(None, map(name_of, nodes))))
         case _ if name := name_of(test):
-            parts = list(clocked.sources(name, within if name in within.code.co_varnames else None))
-    for part, function in parts if depth < MAX_DEPTH else ():
+            local_scope = within if name in within.code.co_varnames else None
+            subexpressions = list(clocked.sources(name, local_scope))
+
+    if depth >= MAX_DEPTH:
+        return
+    for subexpression, function in subexpressions:
         if function in clocked.running:
-            yield from _limits(part, function, clocked, is_true=is_true, depth=depth + 1)
+            yield from _limits(subexpression, function, clocked, is_true=is_true, depth=depth + 1)
 
 
 # -- fresh flags and clocks --------------------------------------------------------------------------------------------
@@ -145,45 +170,67 @@ def _limits(
 
 def small_values(found: Walk, names: Collection[str]) -> Places:
     """Return copies of the numbers with these names, also of a tensor or a list that holds one."""
-    values = (
-        (key, found.objects[part[0]] if is_node(part) else part) for key, part in _places(found.graph, names).items()
-    )
-    return {
-        key: each.detach().clone() if type(each) is torch.Tensor else each[:] if type(each) is list else each
-        for key, each in values
-        if _number(each) is not None
-    }
+    copies: Places = {}
+    for key, encoded in _places(found.graph, names).items():
+        value = _live_value(found, encoded)
+        if _number(value) is None:
+            continue
+        if type(value) is torch.Tensor:
+            copies[key] = value.detach().clone()
+        elif type(value) is list:
+            copies[key] = value.copy()
+        else:
+            copies[key] = value
+    return copies
 
 
 def refresh(found: Walk, names: Collection[str], fresh: Places) -> None:
     """Give these names the values that this process had made by itself. One that it had not made yet gets a zero,
     unless it is a moment."""
-    written = small_values(found, names)
+    restored_values = small_values(found, names)
     for node, owner in zip(found.graph, found.objects, strict=True):
-        for name, place, part in named(node):
-            if (key := (node.label, name)) not in written or (key not in fresh and MOMENTS.search(name.lstrip("."))):
+        for name, member, encoded in named(node):
+            key = (node.label, name)
+            if key not in restored_values:
                 continue
-            live = found.objects[part[0]] if is_node(part) else part
-            number = _number(fresh[key]) if key in fresh else type(_number(live))()
+            if key not in fresh and MOMENTS.search(name.lstrip(".")):
+                continue
+
+            live = _live_value(found, encoded)
+            if key in fresh:
+                number = _number(fresh[key])
+            else:
+                number = type(_number(live))()  # the zero of the same type
+
             if type(live) is torch.Tensor:
                 live.detach().fill_(number)
             elif type(live) is list:
                 live[0] = number
-            elif type(place) is tuple:
-                owner[place[0]] = number
+            elif type(member) is tuple:
+                item_key = member[0]
+                owner[item_key] = number
             else:
-                views.set_attribute(owner, place, number)
+                views.set_attribute(owner, member, number)
+
+
+def _live_value(walked: Walk, encoded: Any) -> Any:
+    """Return the object that a node reference stands for. An inline value is returned unchanged."""
+    if not is_node(encoded):
+        return encoded
+    index = encoded[0]
+    return walked.objects[index]
 
 
 def _places(graph: Graph, names: Collection[str]) -> Places:
-    return {(node.label, name): part for node in graph[1:] for name, _, part in named(node) if name in names}
+    return {(node.label, name): encoded for node in graph[1:] for name, _, encoded in named(node) if name in names}
 
 
 def _number(value: Any) -> Any:
     if type(value) is torch.Tensor and value.numel() == 1 and not value.is_meta:
         return value.item()
-    number = value[0] if type(value) is list and len(value) == 1 else value
-    return number if type(number) in NUMBERS else None
+    if type(value) is list and len(value) == 1:
+        value = value[0]
+    return value if type(value) in NUMBERS else None
 
 
 def _is_flag(value: Any) -> bool:

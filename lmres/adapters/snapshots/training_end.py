@@ -72,37 +72,45 @@ class TrainingEnd:
         checkpointer = self._checkpointer
         signals = self._signals
         step = engine.steps
-        is_idle = engine.steps == engine.started_at
+        made_no_steps = engine.steps == engine.started_at
         if found.is_inner:
             if self._captured_at != step and not (signals is not None and signals.is_interrupted):
                 self._capture(self._causes.of_inner, frame, found)
             return
-        if signals is not None and ((flag := self._handlers.changed_flag(frame)) or signals.is_interrupted):
-            has_changes = bool(flag) or self._handlers.has_changes(frame)
-            may_cut_rounds = engine.loops.may_cut_rounds()
-            if may_cut_rounds:
-                is_cut = has_changes or not signals.has_own
-            else:
-                is_cut = has_changes and not found.iterators
-            # The program has long since dealt with a request such as "save now", and has trained on.
-            was_served = signals.is_long_ago and self._handlers.has_seen_changes and not has_changes
-            if is_cut or not (found.is_counted or was_served):
-                if checkpointer.saved_step != step:  # a capture that is under way may hold what follows from a flag
-                    checkpointer.before_step([step])
-                signals.report_interruption()
-                return
-            signals.forget()
-        if is_idle:
+
+        if signals is not None:
+            changed_flag = self._handlers.changed_flag(frame)
+            if changed_flag or signals.is_interrupted:
+                has_changes = bool(changed_flag) or self._handlers.has_changes(frame)
+                if self._was_ended_by_signal(signals, found, has_changes=has_changes):
+                    if checkpointer.saved_step != step:  # a capture that is under way may hold what follows from a flag
+                        checkpointer.before_step([step])
+                    signals.report_interruption()
+                    return
+                signals.forget()
+
+        if made_no_steps:
             self.notify_empty_loop()
-        if is_idle and self.has_vault:
+        if made_no_steps and self.has_vault:
             self._report.loop_ended(step, is_stopped=Stop.of(engine.learned, step).cause == "clock")
         elif self._captured_at != step:
             self._capture(self._causes.of, frame, found)
+
         if found.is_counted or not checkpointer.numbers.has_just_begun:
             checkpointer.check_numbers()
         if signals is not None:
             signals.has_trained = True
             signals.deliver(frame)
+
+    def _was_ended_by_signal(self, signals: Signals, loop_exit: Exit, *, has_changes: bool) -> bool:
+        """Return whether a loop that ended after a signal was interrupted, rather than complete."""
+        if self._engine.loops.may_cut_rounds():
+            was_cut_short = has_changes or not signals.has_own
+        else:
+            was_cut_short = has_changes and not loop_exit.iterators
+        # The program has long since dealt with a request such as "save now", and has trained on.
+        was_handled = signals.is_long_ago and self._handlers.has_seen_changes and not has_changes
+        return was_cut_short or not (loop_exit.is_counted or was_handled)
 
     def at_exit(self) -> None:
         """Handle the exit of the interpreter. After a signal or an exception, the training has not reached its end."""
@@ -112,7 +120,7 @@ class TrainingEnd:
 
     def _capture(self, why: Callable[[FrameType, Exit, int], Stop | None], frame: FrameType, found: Exit) -> None:
         engine = self._engine
-        stop = engine.tried("its loops cannot be inspected", why, frame, found, engine.steps)
+        stop = engine.tried("failed to inspect the training loop", why, frame, found, engine.steps)
         if stop is not None and self.has_vault:
             engine.learned[STOP] = stop
             if self._checkpointer.capture_last(stop.step, (frame, None)):

@@ -91,10 +91,13 @@ class _Reservation:
         """
         if not self.requests or shared_bytes > self.shared_bytes:  # it is the larger part by far, as a rule
             self.shared_growths += 1
-            shared_bytes *= 2 if self.shared_growths > GROWS_AFTER else 1
+            if self.shared_growths > GROWS_AFTER:
+                shared_bytes *= 2
+
         self.requests += 1
-        room = 2 if self.requests > GROWS_AFTER else RESERVE_ROOM
-        self.shared_bytes, self.own_bytes = shared_bytes, int(own_bytes * room) + varying_bytes + RESERVE_EXTRA_BYTES
+        headroom = 2 if self.requests > GROWS_AFTER else RESERVE_ROOM
+        self.shared_bytes = shared_bytes
+        self.own_bytes = int(own_bytes * headroom) + varying_bytes + RESERVE_EXTRA_BYTES
 
 
 class SnapshotWriter:
@@ -150,19 +153,19 @@ class SnapshotWriter:
 
     def reserve(self, shared_bytes: int, own_bytes: int, layout: str, *, varying_bytes: int = 0) -> None:
         """Request buffers for a state of these sizes. ``layout``: see ``WorkerVault.reserve``."""
-        wanted = self._reservation
-        wanted.grow(shared_bytes, own_bytes, varying_bytes)
-        self.vault.reserve(shared_bytes=wanted.shared_bytes, own_bytes=wanted.own_bytes, layout=layout)
+        reservation = self._reservation
+        reservation.grow(shared_bytes, own_bytes, varying_bytes)
+        self.vault.reserve(shared_bytes=reservation.shared_bytes, own_bytes=reservation.own_bytes, layout=layout)
 
     def make_room(self, state: CollectedState, layout: Layout) -> None:
         """Request larger buffers if this state does not fit."""
         if not self._reservation.fits(layout):
             self.copier.prepare_for(state)
             # The batch and the program's variables on a device may have other shapes each time.
-            names = {item for _, item in state.meta["extra_tensors"]}
+            variable_items = {item for _, item in state.meta["extra_tensors"]}
             on_device = (item for item in state.own if item.tensor.is_cuda or item.parts)
-            varying = sum(item.tensor.nbytes for item in on_device if item.name in names)
-            self.reserve(layout.shared_bytes, layout.own_bytes, self._replica_kind(state), varying_bytes=varying)
+            varying_bytes = sum(item.tensor.nbytes for item in on_device if item.name in variable_items)
+            self.reserve(layout.shared_bytes, layout.own_bytes, self._replica_kind(state), varying_bytes=varying_bytes)
 
     def _replica_kind(self, state: CollectedState) -> str:
         """Return a text that is equal on the ranks whose states must be equal. Only those are compared."""
@@ -175,38 +178,47 @@ class SnapshotWriter:
 
     def poll_forced(self, step: int, collect: Collect, *, waits_for_copies: bool) -> bool:
         """Capture exactly this step. Call it until it returns True: see ``WorkerVault.poll_forced``."""
+
+        def capture_and_seal() -> bool:
+            if not self.capture(step, collect):
+                return False
+            return self.seal(is_forced=True)
+
         self.seal()
-        return self.vault.poll_forced(
-            step, lambda: self.capture(step, collect) and self.seal(is_forced=True), waits_for_copies=waits_for_copies
-        )
+        return self.vault.poll_forced(step, capture_and_seal, waits_for_copies=waits_for_copies)
 
     def capture(self, step: int, collect: Collect) -> bool:
         """Begin to capture this step, and return whether a buffer was free. If it is too small, request memory."""
-        began_s = time.perf_counter()
+        start_s = time.perf_counter()
         grant = self.vault.poll_grant(step)
         if grant is None and self.state is not WriterState.UNSIZED:
             return False
-        guesses: list[Guess] = []
-        state = collect(guesses)
+
+        assumptions: list[Guess] = []
+        state = collect(assumptions)
         if state is None:
             if grant is not None:
                 self.vault.discard(grant)
             return False
+
         layout = plan_layout(state)
         if not self._reservation.fits(layout):
             if grant is not None:
                 self.vault.discard(grant)
             self.make_room(state, layout)
-            grant = self._await_grant(step) if grant is not None else None
+            if grant is not None:
+                grant = self._await_grant(step)
         if grant is None:
             return False
+
         roots = self._engine.objects.roots
         if not self._sealed:
             self._remarks = remarks(roots)
         self._schedule.began(step, modules=sum(1 for root in roots for _ in root.modules()))
-        blocked_s = time.perf_counter() - began_s
+        blocked_s = time.perf_counter() - start_s
         self._hashes.follow(step)
-        kind = self._replica_kind(state)
+
+        comparison_key = self._replica_kind(state)
         changes = self._divergence.changes.deferred_totals()  # queued before the copy, so ready when that is
         copy = self.copier.start(
             state,
@@ -216,18 +228,20 @@ class SnapshotWriter:
             stores_shared=grant.stores_shared,
             wants_checksum=grant.wants_checksum,
         )
-        self._capture = _Capture(grant, step, layout, kind, copy, blocked_s, guesses, changes)
+        self._capture = _Capture(grant, step, layout, comparison_key, copy, blocked_s, assumptions, changes)
         return True
 
     def _await_grant(self, step: int) -> Grant | None:
         """Return the larger buffer if it comes soon. Else an extra step replaces this one."""
         vault = self.vault
-        end_s = time.monotonic() + GROWTH_S
-        while (grant := vault.poll_grant(step)) is None and vault.agreed.not_before <= step:
-            if time.monotonic() >= end_s:
-                break
+        deadline_s = time.monotonic() + GROWTH_S
+        while True:
+            grant = vault.poll_grant(step)
+            if grant is not None:
+                return grant
+            if vault.agreed.not_before > step or time.monotonic() >= deadline_s:
+                return None
             time.sleep(POLL_S)
-        return grant
 
     # -- a capture ends
 
@@ -241,13 +255,17 @@ class SnapshotWriter:
         if at_step is not None:
             self._schedule.meter.copy_steps = at_step - capture.step
         capture.copy.before_step()
-        if capture.copy.done and all(guess.is_there for guess in capture.guesses):
+        if capture.copy.done and all(assumption.is_there for assumption in capture.guesses):
             self.seal()
 
     def seal_early(self) -> None:
         """Seal the capture if that needs no wait. The parameters need not change yet."""
         capture = self._capture
-        if capture is not None and capture.copy.can_finish_early and all(each.is_there for each in capture.guesses):
+        if (
+            capture is not None
+            and capture.copy.can_finish_early
+            and all(assumption.is_there for assumption in capture.guesses)
+        ):
             self.seal()
 
     def seal(self, *, is_forced: bool = False) -> bool:
@@ -259,35 +277,40 @@ class SnapshotWriter:
         capture, self._capture = self._capture, None
         if capture is None:
             return False
-        copied = capture.copy.finish()
+
+        copy_result = capture.copy.finish()
         numbers = self._numbers
-        verdict = numbers.validator.judge_snapshot(capture.step, copied, is_forced=is_forced)
-        if not settle_all(capture.guesses) or capture.is_withdrawn or copied.torn or verdict is not Verdict.GOOD:
+        verdict = numbers.validator.judge_snapshot(capture.step, copy_result, is_forced=is_forced)
+        assumptions_hold = settle_all(capture.guesses)
+        if not assumptions_hold or capture.is_withdrawn or copy_result.torn or verdict is not Verdict.GOOD:
             self.vault.discard(capture.grant)
             if verdict not in (Verdict.GOOD, Verdict.RETAKE) and not capture.is_withdrawn:
                 self._leave_out(capture, verdict)
             return False
-        blocking_ms = capture.blocked_s * 1000 + copied.blocking_ms
-        snapshot = Seal(
+
+        blocking_ms = capture.blocked_s * 1000 + copy_result.blocking_ms
+        seal_message = Seal(
             step=capture.step,
             shared_length=capture.layout.shared_bytes,
             own_length=capture.layout.own_bytes,
             finite=True,
-            all_finite=copied.all_finite or numbers.has_accepted_values,
+            all_finite=copy_result.all_finite or numbers.has_accepted_values,
             layout=capture.equals,
             changes=capture.changes(),
             topology=self._topology,
             blocking_ms=blocking_ms,
-            checksum=copied.checksum,
+            checksum=copy_result.checksum,
             is_calm=numbers.is_calm,
         )
-        self.vault.seal(capture.grant, snapshot)
+        self.vault.seal(capture.grant, seal_message)
+
         if not self._sealed:
-            framework = next((f for f in map(framework_of, self._engine.objects.roots) if f is not PLAIN), PLAIN)
+            frameworks = map(framework_of, self._engine.objects.roots)
+            framework = next((candidate for candidate in frameworks if candidate is not PLAIN), PLAIN)
             self._report.armed(framework.name, ["model", "optimizer", "rng", "loader", "program"], self._remarks)
         self._sealed.append(capture.step)
         self._on_sealed()
-        self._schedule.sealed(blocking_s=blocking_ms / 1000, beside_s=copied.beside_s)
+        self._schedule.sealed(blocking_s=blocking_ms / 1000, beside_s=copy_result.beside_s)
         self._report.captured(capture.step, capture.layout.total_bytes, blocking_ms)
         return True
 
@@ -317,4 +340,5 @@ class SnapshotWriter:
 
 def settle_all(guesses: Sequence[Guess]) -> bool:
     """Settle each guess, also after a wrong one. Return whether all were right."""
-    return sum(not guess.settle() for guess in guesses) == 0
+    results = [assumption.settle() for assumption in guesses]
+    return all(results)

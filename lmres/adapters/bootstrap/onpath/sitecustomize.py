@@ -40,6 +40,7 @@ class _WithoutLmres:
         if name != "torch" or self._is_reported:
             return
         self._is_reported = True
+
         reason = f"{sys.executable} cannot import lmres ({self._error!r}). Install the same version of lmres there"
         sys.stderr.write(f"lmres: the program runs without protection: {reason}\n")
         if self._is_worker and os.environ.get("LMRES_RESUME_STEP", "0") != "0":
@@ -55,17 +56,18 @@ class _WithoutLmres:
                 agent.send(f"!{reason}".encode(errors="replace"))
                 agent.recv(1)
             except OSError as error:
-                sys.stderr.write(f"lmres: the agent cannot be told: {error!r}\n")
+                sys.stderr.write(f"lmres: failed to notify the agent that this program is unprotected: {error!r}\n")
 
 
 def _attach() -> None:
-    numbers = os.environ.pop("LMRES_WORKER_FDS", None)  # only for this process, not for its children
-    link = os.environ.get("LMRES_WORKER_LINK")
-    is_child_of_agent = link is None or link.startswith(f"lmres-{os.getppid()}-")
+    worker_fds = os.environ.pop("LMRES_WORKER_FDS", None)  # only for this process, not for its children
+    agent_address = os.environ.get("LMRES_WORKER_LINK")
+    is_child_of_agent = agent_address is None or agent_address.startswith(f"lmres-{os.getppid()}-")
     if os.getpid() != os.getsid(0) or not is_child_of_agent:
-        numbers = None  # this is not the worker itself
+        worker_fds = None  # this is not the worker itself
+
     try:
-        if numbers is None and link is None:
+        if worker_fds is None and agent_address is None:
             if "LMRES_RUN" in os.environ:  # no worker, but perhaps a launcher
                 from lmres.prefix.hook import install
 
@@ -73,9 +75,9 @@ def _attach() -> None:
             return
         from lmres.adapters.bootstrap.attach import attach_worker
     except Exception as error:  # another interpreter, or the package is broken
-        sys.meta_path.insert(0, _WithoutLmres(link, error, numbers is not None))
+        sys.meta_path.insert(0, _WithoutLmres(agent_address, error, worker_fds is not None))
         return
-    attach_worker(numbers)
+    attach_worker(worker_fds)
 
 
 _hide_folder()
