@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 from typing import ClassVar
 
-from lmres.adapters.runtime import agent_link as attached
+from lmres.adapters.runtime import agent_link
 
 
 class Session:
@@ -18,7 +18,7 @@ class Session:
     enabled: ClassVar[Session | None] = None
     """The session that ``lmres.enable`` has started in this process."""
 
-    def __init__(self, inner: attached.WorkerSession) -> None:
+    def __init__(self, inner: agent_link.WorkerSession) -> None:
         self._inner = inner
 
     @property
@@ -43,7 +43,9 @@ class Session:
     def protected(self) -> bool:
         """Whether the training state is being captured."""
         attachment = self._inner.attachment
-        return attachment is not None and attachment.engine.is_protected and not attachment.checkpointer.retry.reason
+        if attachment is None:
+            return False
+        return attachment.engine.is_protected and not attachment.checkpointer.retry.reason
 
     def mark_progress(self) -> None:
         """Report progress during long work without optimizer steps, so that it is not taken for a hang."""
@@ -65,8 +67,8 @@ class Session:
         attachment = self._inner.attachment
         if attachment is None:
             return
-        known = attachment.checkpointer.states.setdefault(name, obj)
-        if known is not obj:
+        registered = attachment.checkpointer.states.setdefault(name, obj)
+        if registered is not obj:
             raise ValueError(f"add_state({name!r}): this name is already used for another object")
 
     def checkpoint(self) -> None:
@@ -88,5 +90,9 @@ def check_addable(name: str, obj: object) -> None:
 
 def session() -> Session | None:
     """Return the session of this process, or None if it has none."""
-    inner = attached.current()
-    return Session.enabled or (Session(inner) if inner is not None else None)
+    worker_session = agent_link.current()
+    if Session.enabled is not None:
+        return Session.enabled
+    if worker_session is None:
+        return None
+    return Session(worker_session)

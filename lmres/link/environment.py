@@ -45,8 +45,10 @@ _LAUNCHERS = "torchrun torch.distributed.run torch.distributed.launch accelerate
 def bootstrap_env(env: dict[str, str]) -> dict[str, str]:
     """Return a copy of ``env`` that makes a Python worker attach. The attached process restores the user's PYTHONPATH,
     so its children see the original value."""
-    original = env.get("PYTHONPATH", "")
-    return {**env, "PYTHONPATH": ONPATH + os.pathsep + original if original else ONPATH}
+    pythonpath = ONPATH
+    if user_path := env.get("PYTHONPATH"):
+        pythonpath += os.pathsep + user_path
+    return {**env, "PYTHONPATH": pythonpath}
 
 
 def has_bootstrap(pythonpath: str) -> bool:
@@ -66,10 +68,10 @@ def hide_bootstrap(env: MutableMapping[str, str]) -> None:
 
 def launcher_in(command: Sequence[str]) -> tuple[str, Sequence[str]]:
     """Return the launcher of workers that this command starts, and its arguments; "" if it starts none."""
-    for at, word in enumerate(command):
-        name = word.rpartition("/")[2]
+    for index, argument in enumerate(command):
+        name = argument.rpartition("/")[2]
         if name in _LAUNCHERS.split():
-            return name, command[at + 1 :]
+            return name, command[index + 1 :]
         if not name.startswith("python") and name not in ("-u", "-m"):
             break
     return "", ()

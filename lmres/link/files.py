@@ -9,12 +9,15 @@ import os
 import stat
 import struct
 
-MADE, RECEIVED = "compiled/made", "compiled/received"
+MADE = "compiled/made"
+RECEIVED = "compiled/received"
 """The folders of compiled code, below the agent's state folder. The agent creates them if the run shares its caches."""
 BUNDLE_SUFFIX = ".zip"
-ABORT_BUFFER, ABORT_BUFFER_BYTES = "lmres-last-words", 64 * 1024
+ABORT_BUFFER_BYTES = 64 * 1024
+ABORT_BUFFER = "lmres-last-words"
 """The file in memory with what compiled code printed last (``lmres.adapters.bootstrap.last_words``)."""
-EXIT_NOTE, EXIT_NOTE_BYTES = struct.Struct("=HHH"), 4096
+EXIT_NOTE_BYTES = 4096
+EXIT_NOTE = struct.Struct("=HHH")
 """A mark, then the low and the high half of an exit code (``lmres.adapters.bootstrap.last_words``)."""
 _IS_NOTED = 0x330E
 _NO_FILES = ("/dev/", "/proc/", "/sys/", "/memfd:")
@@ -22,17 +25,21 @@ _NO_FILES = ("/dev/", "/proc/", "/sys/", "/memfd:")
 
 def read_exit_note(descriptor: int) -> int | None:
     """Return the exit code in this file; None if nothing was noted."""
-    mark, low, _high = EXIT_NOTE.unpack(os.pread(descriptor, EXIT_NOTE.size, 0).ljust(EXIT_NOTE.size, b"\0"))
-    return low & 0xFF if mark == _IS_NOTED else None
+    data = os.pread(descriptor, EXIT_NOTE.size, 0).ljust(EXIT_NOTE.size, b"\0")
+    magic, low, _high = EXIT_NOTE.unpack(data)
+    if magic != _IS_NOTED:
+        return None
+    return int(low) & 0xFF
 
 
 def written_files(pid: int) -> list[str]:
     """Return the paths of the files that a process has open for writing, except for appending. Never raises."""
     try:
-        numbers = os.listdir(f"/proc/{pid}/fd")  # noqa: PTH208 (no pathlib at a worker's start)
+        fds = os.listdir(f"/proc/{pid}/fd")  # noqa: PTH208 (no pathlib at a worker's start)
     except OSError:
         return []
-    return sorted({path for number in numbers if int(number) > 2 and (path := _written(pid, number))})
+    paths = {_written(pid, fd) for fd in fds if int(fd) > 2}  # skip the standard streams
+    return sorted(path for path in paths if path)
 
 
 def _written(pid: int, number: str) -> str:
@@ -43,13 +50,14 @@ def _written(pid: int, number: str) -> str:
             return ""
         if not os.lstat(link).st_mode & stat.S_IWUSR:  # the link's mode says how the file was opened
             return ""
-        info = os.open(f"/proc/{pid}/fdinfo/{number}", os.O_RDONLY | os.O_CLOEXEC)
+        fdinfo = os.open(f"/proc/{pid}/fdinfo/{number}", os.O_RDONLY | os.O_CLOEXEC)
         try:
-            flags = os.read(info, 256).partition(b"flags:")[2].split()
+            flags = os.read(fdinfo, 256).partition(b"flags:")[2].split()
         finally:
-            os.close(info)
+            os.close(fdinfo)
     except OSError:  # it was closed meanwhile
         return ""
+
     if flags and not int(flags[0], 8) & os.O_APPEND:
         return path
     return ""

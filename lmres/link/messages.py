@@ -38,7 +38,8 @@ class LinkMessage(msgspec.Struct, frozen=True, tag_field="kind", tag=_snake_case
         """Return the line of this message. Texts are cut to ``MAX_CHARS``."""
         fields = msgspec.to_builtins(self)
         for name in self.__struct_fields__:
-            if isinstance(value := getattr(self, name), str):
+            value = getattr(self, name)
+            if isinstance(value, str):
                 fields[name] = value[:MAX_CHARS]
         # Not msgspec's own encoder: it refuses the lone surrogates that a path or an exception may have.
         return json.dumps(fields, ensure_ascii=False).encode("utf-8", "backslashreplace") + b"\n"
@@ -84,25 +85,25 @@ class StartTimes(LinkMessage, frozen=True):
     parts: dict[Text, Number]
 
 
-class Modules(LinkMessage, frozen=True):
+class Modules(LinkMessage, frozen=True, tag="modules"):
     """What the program has imported, as ``lmres.link.modules.pack`` returns it."""
 
     packed: bytes
 
 
-class KeptOpen(LinkMessage, frozen=True):
+class KeptOpen(LinkMessage, frozen=True, tag="kept_open"):
     """The files that the program keeps open for writing, such as its logs, as ``lmres.link.files.checksum``."""
 
     checksums: frozenset[int]
 
 
-class UsualPlaces(LinkMessage, frozen=True):
+class UsualPlaces(LinkMessage, frozen=True, tag="usual_places"):
     """The places that each step passes, as ``lmres.scout.hangs.places.checksums``."""
 
     checksums: frozenset[int]
 
 
-class Compiled(LinkMessage, frozen=True):
+class Compiled(LinkMessage, frozen=True, tag="compiled"):
     """The worker has written a new bundle of compiled code."""
 
 
@@ -113,7 +114,7 @@ class LogLine(LinkMessage, frozen=True):
     level: Text
 
 
-class WorkerFact(LinkMessage, frozen=True):
+class WorkerFact(LinkMessage, frozen=True, tag="worker_fact"):
     """Something that ``lmres status`` shows for this node, until its workers restart. An empty value removes it."""
 
     name: Text
@@ -180,7 +181,7 @@ class Trouble:
         return self.since <= step and since < self.step
 
 
-class BadNumbers(LinkMessage, frozen=True):
+class BadNumbers(LinkMessage, frozen=True, tag="bad_numbers"):
     """The worker has found a ``trouble``. ``ranks``: those on which it began, if they are known.
     ``waits``: the worker has stopped, and waits for a plan."""
 
@@ -214,19 +215,19 @@ class PauseAnswer(LinkMessage, frozen=True):
     problem: Text = ""
 
 
-class PauseLeft(LinkMessage, frozen=True):
+class PauseLeft(LinkMessage, frozen=True, tag="pause_left"):
     """The worker has left its pause at this step without permission, after its time limit."""
 
     step: Count
 
 
-class ProgramSaves(LinkMessage, frozen=True):
+class ProgramSaves(LinkMessage, frozen=True, tag="program_saves"):
     """The program begins to write a checkpoint of its own."""
 
     path: Text
 
 
-class ProgramLoads(LinkMessage, frozen=True):
+class ProgramLoads(LinkMessage, frozen=True, tag="program_loads"):
     """The program's set-up begins to load a checkpoint. ``written_s``: when this job wrote it (Unix time), else 0."""
 
     path: Text
@@ -242,7 +243,7 @@ class StateLoaded(LinkMessage, frozen=True):
     bytes: Count
 
 
-class Seeks(LinkMessage, frozen=True):
+class Seeks(LinkMessage, frozen=True, tag="seeks"):
     """The program's set-up has ended, so an error from now on is one of the resume."""
 
 
@@ -265,7 +266,7 @@ class LevelReached(LinkMessage, frozen=True):
     verified: Text = ""
 
 
-class ProofEnded(LinkMessage, frozen=True):
+class ProofEnded(LinkMessage, frozen=True, tag="proof_ended"):
     """No step is left to compare. ``way``: that of this resume if repeated steps have proved it, now or earlier in the
     run; else empty."""
 
@@ -305,13 +306,13 @@ class Participation:
         return self.batches + steps * self.replicas, self.missed + steps * self.absent
 
 
-class ReplicasMet(LinkMessage, frozen=True):
+class ReplicasMet(LinkMessage, frozen=True, tag="replicas_met"):
     """The worker has met the other replicas."""
 
     participation: Participation
 
 
-class Difference(LinkMessage, frozen=True):
+class Difference(LinkMessage, frozen=True, tag="difference"):
     """Replicas differ (``lmres.quorum.corruption``). ``what``: the part that was replayed. ``groups``: the ranks that
     agree with each other. ``rank``: the worker's own. ``leaves``: it has left the training."""
 
@@ -357,7 +358,7 @@ class Crashed(LinkMessage, frozen=True):
     is_early: bool = False
 
 
-class Holding(LinkMessage, frozen=True):
+class Holding(LinkMessage, frozen=True, tag="holding"):
     """The failed worker has printed its traceback, and waits for ``Release``."""
 
 
@@ -377,8 +378,9 @@ class LinkReader:
 
     def feed(self, data: bytes) -> list[LinkMessage]:
         """Return the messages that ``data`` completes, in order."""
-        *lines, rest = (self._rest + data).split(b"\n")
-        self._rest = rest[: LINE_BYTES + 1]  # enough to know later that the line is too long
+        *lines, partial_line = (self._rest + data).split(b"\n")
+        self._rest = partial_line[: LINE_BYTES + 1]  # enough to know later that the line is too long
+
         messages: list[LinkMessage] = []
         for line in lines:
             with contextlib.suppress(ValueError, RecursionError, msgspec.ValidationError):

@@ -53,14 +53,14 @@ class Places:
     """The folders of the standard library, of installed packages, and of this package."""
 
     def __init__(self) -> None:
-        library = os.path.dirname(os.path.abspath(os.__file__))  # noqa: PTH100, PTH120 (no pathlib in a worker)
-        ours = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))  # noqa: PTH100, PTH120
+        stdlib_dir = os.path.dirname(os.path.abspath(os.__file__))  # noqa: PTH100, PTH120 (no pathlib in a worker)
+        lmres_dir = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))  # noqa: PTH100, PTH120
         self.site = [folder for folder in site.getsitepackages() if os.path.isdir(folder)]  # noqa: PTH112
         if site.ENABLE_USER_SITE:
             self.site.append(site.getusersitepackages())
         self.site += [folder for folder in sys.path if folder not in self.site and _has_packages(folder)]
-        self.library = _prefixes([library])
-        self.known = _prefixes([library, ours, *self.site])
+        self.library = _prefixes([stdlib_dir])
+        self.known = _prefixes([stdlib_dir, lmres_dir, *self.site])
 
     def has(self, spec: ModuleSpec) -> bool:
         """Return whether the module of this spec is installed, not part of the program."""
@@ -68,8 +68,8 @@ class Places:
         if isinstance(origin, str) and origin not in ("built-in", "frozen", "namespace"):
             return origin.startswith(self.known)
         # The module is built in, frozen, loaded by its package's own loader, or a package without a file.
-        where = [str(folder) for folder in spec.submodule_search_locations or ()]
-        return all(folder.startswith(self.known) for folder in where)
+        folders = [str(folder) for folder in spec.submodule_search_locations or ()]
+        return all(folder.startswith(self.known) for folder in folders)
 
 
 def _has_packages(folder: str) -> bool:
@@ -81,7 +81,7 @@ def _has_packages(folder: str) -> bool:
 
 
 def _prefixes(folders: list[str]) -> tuple[str, ...]:
-    paths = {form.rstrip(os.sep) + os.sep for folder in folders for form in (folder, os.path.realpath(folder))}
+    paths = {path.rstrip(os.sep) + os.sep for folder in folders for path in (folder, os.path.realpath(folder))}
     return tuple(sorted(paths))
 
 
@@ -98,27 +98,44 @@ class ImportOrder:
         self._is_patched = False
 
     def find_spec(self, fullname: str, path: object = None, target: object = None) -> None:
-        if len(self.entries) < MAX_NAMES:
-            self.note_variables()
-            top = fullname.partition(".")[0]
-            is_package = top not in sys.stdlib_module_names and top != "torch"
-            if is_package and top == fullname and self._may_search and "torch" in sys.modules:
-                self._search_patches()
-            self.entries.pop(fullname, None)  # an earlier call has only asked whether it is installed
-            self.entries[fullname] = LATE * (is_package and self._is_patched) + fullname
+        if len(self.entries) >= MAX_NAMES:
+            return
+        self.note_variables()
+
+        top_level = fullname.partition(".")[0]
+        is_third_party = top_level not in sys.stdlib_module_names and top_level != "torch"
+        if is_third_party and top_level == fullname and self._may_search and "torch" in sys.modules:
+            self._search_patches()
+
+        self.entries.pop(fullname, None)  # an earlier call has only asked whether it is installed
+        if is_third_party and self._is_patched:
+            self.entries[fullname] = LATE + fullname
+        else:
+            self.entries[fullname] = fullname
 
     def note_variables(self) -> None:
         if self._now == self._before:
             return
-        before, self._before = self._before, self._now.copy()
-        for name in sorted(before.keys() | self._before.keys()):
-            if before.get(name) != (value := self._before.get(name)) and not name.startswith(_OURS):
-                entry = f"{SET}{os.fsdecode(name)}={'' if value is None else zlib.crc32(value)}"
-                value = value or b""
-                is_secret = any(word in name.upper() + b"_" for word in _SECRETS) or b"@" in value
-                # A warm worker does not see which of its modules a new one would import before the change.
-                is_given = not (self._is_warm or is_secret or len(value) > _MAX_VALUE_BYTES)
-                self.entries[object()] = f"{entry}:{value.hex()}" if is_given else entry
+        previous = self._before
+        self._before = self._now.copy()
+        for name in sorted(previous.keys() | self._before.keys()):
+            value = self._before.get(name)
+            if previous.get(name) != value and not name.startswith(_OURS):
+                self.entries[object()] = self._env_entry(name, value)
+
+    def _env_entry(self, name: bytes, value: bytes | None) -> str:
+        """Return the list entry for a changed environment variable. ``value`` is None if the variable was removed."""
+        entry = f"{SET}{os.fsdecode(name)}="
+        if value is None:
+            value = b""
+        else:
+            entry += str(zlib.crc32(value))
+
+        is_secret = any(word in name.upper() + b"_" for word in _SECRETS) or b"@" in value
+        # A warm worker does not see which of its modules a new one would import before the change.
+        if self._is_warm or is_secret or len(value) > _MAX_VALUE_BYTES:
+            return entry
+        return f"{entry}:{value.hex()}"
 
     def _search_patches(self) -> None:
         """If the program itself imports, note whether an installed module has one of the program's functions."""
@@ -126,19 +143,28 @@ class ImportOrder:
         installed = (*Places().known, "<")
         while caller.f_back and str(caller.f_globals.get("__name__")).startswith(("importlib", "lmres.")):
             caller = caller.f_back
-        if not caller.f_code.co_filename.startswith(installed):
-            names = (name for name in imported() if name.partition(".")[0] not in sys.stdlib_module_names)
-            values = (each for name in names for each in list(getattr(sys.modules.get(name), "__dict__", {}).values()))
-            functions = (each for each in values if type(each) is type(imported))
-            self._is_patched = any(not each.__code__.co_filename.startswith(installed) for each in functions)
+        if caller.f_code.co_filename.startswith(installed):
+            return
+
+        function_type = type(imported)
+        for name in imported():
+            if name.partition(".")[0] in sys.stdlib_module_names:
+                continue
+            namespace = getattr(sys.modules.get(name), "__dict__", {})
+            for value in list(namespace.values()):
+                if type(value) is function_type and not value.__code__.co_filename.startswith(installed):
+                    self._is_patched = True
+                    return
+        self._is_patched = False
 
     def report(self) -> list[str]:
         """Return the list that is described above."""
         self.note_variables()
         names = dict.fromkeys(imported())
         entries = self.entries.copy()
-        seen = [entry for key, entry in entries.items() if key in names or entry.startswith(SET)]
-        return [*seen, *(name for name in names if name not in entries)]
+        recorded = [entry for key, entry in entries.items() if key in names or entry.startswith(SET)]
+        unrecorded = [name for name in names if name not in entries]
+        return recorded + unrecorded
 
 
 def imported() -> list[str]:

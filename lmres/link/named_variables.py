@@ -28,10 +28,12 @@ def named_variables(files: Iterable[str], environment: Mapping[str, str]) -> dic
         with contextlib.suppress(OSError, ValueError):
             if path.is_file():
                 with path.open("rb") as file:
-                    names.update(_NAME.findall(file.read(MAX_FILE_BYTES).decode(errors="replace")))
+                    text = file.read(MAX_FILE_BYTES).decode(errors="replace")
+                names.update(_NAME.findall(text))
+
     prefixes = tuple(name for name in names if name.endswith("_") and len(name) > 2)  # as in startswith("HP_")
-    found = sorted(name for name in environment if name in names or name.startswith(prefixes))
-    return {name: environment[name] for name in found if not _OF_THE_LAUNCH.fullmatch(name)}
+    referenced = sorted(name for name in environment if name in names or name.startswith(prefixes))
+    return {name: environment[name] for name in referenced if not _OF_THE_LAUNCH.fullmatch(name)}
 
 
 def value_digests(variables: Mapping[str, str]) -> dict[str, str]:

@@ -17,7 +17,7 @@ from lmres.adapters.frameworks.ddp import Ddp
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.spi.engine import Engine, Forwards
 from lmres.adapters.spi.fit import Fit, taking
-from lmres.adapters.spi.framework import Framework, Running
+from lmres.adapters.spi.framework import Framework, Running, objects_on_stack
 
 
 class Accelerate(Framework):
@@ -32,13 +32,16 @@ class Accelerate(Framework):
 
     def after_move(self, running: Running) -> None:
         """The last batch of an epoch ends an accumulation."""
-        held = (value for _, variables in running for value in variables.values())
-        found = [each for value in held for each in (value, *getattr(value, "__dict__", {}).values())]
-        for each in found:
-            is_accumulating = type(each).__name__ == "Accelerator" and each.step and not each.sync_gradients
-            if is_accumulating and each.gradient_state.sync_with_dataloader and each.gradient_state.end_of_dataloader:
-                each._do_sync()
-                for model in filter(Ddp().manages, found):
+        objects = list(objects_on_stack(running))
+        accelerators = (obj for obj in objects if type(obj).__name__ == "Accelerator")
+        for accelerator in accelerators:
+            is_accumulating = accelerator.step and not accelerator.sync_gradients
+            if not is_accumulating:
+                continue
+            gradient_state = accelerator.gradient_state
+            if gradient_state.sync_with_dataloader and gradient_state.end_of_dataloader:
+                accelerator._do_sync()
+                for model in filter(Ddp().manages, objects):
                     model.require_backward_grad_sync = True
 
     def install(self, engine: Engine, forwards: Forwards) -> None:
@@ -52,6 +55,7 @@ def _count_saves(engine: Engine, fit: Fit, module: ModuleType) -> None:
     def save_state(self: Any, output_dir: Any = None, *args: object, **kwargs: object) -> object:
         if not engine.outside():
             return original(self, output_dir, *args, **kwargs)
+
         with fit.tried():
             project = self.project_configuration
             folder = output_dir

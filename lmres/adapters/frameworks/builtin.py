@@ -38,22 +38,27 @@ def add_own(name: str, engine: Engine, forwards: Forwards) -> None:
     """Put the adapter ``package.module:Class`` before the built-in ones. If that fails, protection ends."""
     try:
         with _program_path():
-            kind = pkgutil.resolve_name(name)
-        if not (isinstance(kind, type) and issubclass(kind, Framework)):
+            adapter_class = pkgutil.resolve_name(name)
+        if not (isinstance(adapter_class, type) and issubclass(adapter_class, Framework)):
             raise TypeError("it is not a subclass of lmres.adapters.frameworks.interface.Framework")
-        adapter = kind()
+        adapter = adapter_class()
         adapter.install(engine, forwards)
         registry.add(adapter)
     except (Exception, SystemExit) as error:
-        engine.refuse(f"the adapter {name} of the policy cannot be used: {error!r}")
+        engine.refuse(f"failed to load the adapter {name} named in the policy: {error!r}")
 
 
 @contextlib.contextmanager
 def _program_path() -> Iterator[None]:
     """Add the folder that Python will add to ``sys.path`` for the program, unless it has done so or will not."""
-    first = sys.argv[0]
-    folder = os.getcwd() if first == "-m" else os.path.dirname(os.path.realpath(first))  # noqa: PTH109, PTH120
-    if hasattr(sys.modules["__main__"], "__file__") or getattr(sys.flags, "safe_path", False) or folder in sys.path:
+    program = sys.argv[0]
+    if program == "-m":
+        folder = os.getcwd()  # noqa: PTH109
+    else:
+        folder = os.path.dirname(os.path.realpath(program))  # noqa: PTH120
+
+    has_started = hasattr(sys.modules["__main__"], "__file__")
+    if has_started or getattr(sys.flags, "safe_path", False) or folder in sys.path:
         yield
         return
     sys.path.insert(0, folder)

@@ -46,15 +46,17 @@ class Ddp(Framework):
 
     def why_replicas_differ(self, module: Module) -> str:
         if module._join_config.enable:
-            return "with DDP's join(), its ranks may make different numbers of steps"
+            return "with DDP's join(), its ranks may run different numbers of steps"
+
         for _, state in module._comm_hooks:
             is_averaging = (
                 state is None or isinstance(state, dist.ProcessGroup) or type(state).__name__ == "PowerSGDState"
             )
             if not is_averaging:
                 return f"its DDP communication hook has a state ({type(state).__name__}), and may not average all ranks"
-        trained = sum(parameter.requires_grad for parameter in module._module_parameters)
-        if hasattr(module, "reducer") and trained > len(module.reducer.get_backward_stats()):
+
+        num_trainable = sum(parameter.requires_grad for parameter in module._module_parameters)
+        if hasattr(module, "reducer") and num_trainable > len(module.reducer.get_backward_stats()):
             return "it trains parameters that were frozen when DDP wrapped the model, whose gradients are not averaged"
         return ""
 
@@ -79,14 +81,17 @@ def bucket_order(ddp: DistributedDataParallel) -> list[list[int]] | None:
     if not getattr(ddp, "_has_rebuilt_buckets", False):
         _known.pop(ddp, None)
         return None
+
     if ddp not in _known:
         buckets = [bucket.parameters() for bucket in _buckets(ddp)]
-        reduced = {id(parameter) for bucket in buckets for parameter in bucket}
+        reduced_ids = {id(parameter) for bucket in buckets for parameter in bucket}
         # The program may have changed ``requires_grad`` since DDP chose its parameters.
-        indices = {key: index for index, key in enumerate(k for k in map(id, ddp._module_parameters) if k in reduced)}
-        if not reduced or len(indices) < len(reduced):
+        ordered_ids = [id(parameter) for parameter in ddp._module_parameters if id(parameter) in reduced_ids]
+        indices = {parameter_id: index for index, parameter_id in enumerate(ordered_ids)}
+        if not reduced_ids or len(indices) < len(reduced_ids):
             return None
-        _known[ddp] = _with_graph(ddp, [[indices[id(parameter)] for parameter in bucket] for bucket in buckets])
+        bucket_indices = [[indices[id(parameter)] for parameter in bucket] for bucket in buckets]
+        _known[ddp] = _with_graph(ddp, bucket_indices)
     return _known[ddp]
 
 
@@ -97,22 +102,24 @@ def coming_bucket_order(ddp: DistributedDataParallel) -> list[list[int]] | None:
     """
     if getattr(ddp, "_has_rebuilt_buckets", True) or not _rebuilds(ddp):
         return None
-    rows: list[list[int]] = []
+    broadcasts: list[list[int]] = []
 
-    def read(tensor: torch.Tensor) -> None:
-        rows.append(tensor.tolist())
-        if len(rows) % 2 == 0:
+    def record_broadcast(tensor: torch.Tensor) -> None:
+        broadcasts.append(tensor.tolist())
+        if len(broadcasts) % 2 == 0:
             raise _Interrupt
 
-    with _answered(ddp, read), _OnHost():
+    with _answered(ddp, record_broadcast), _OnHost():
         for _ in range(2):  # with DDP_SET_LAST_BUCKET_CAP, each call reverses what the reducer has noted
             with contextlib.suppress(_Interrupt):
                 ddp.reducer._rebuild_buckets()
-    if not rows:
+    if not broadcasts:
         return None
+
     if ddp.static_graph:
         ddp.logger.set_runtime_stats_and_log()  # otherwise only the next forward logs the last backward
-    return _with_graph(ddp, _split(rows[0], rows[1]))
+    indices, sizes = broadcasts[:2]
+    return _with_graph(ddp, _split(indices, sizes))
 
 
 def restore_bucket_order(ddp: DistributedDataParallel, order: list[list[int]], *, is_agreed: bool = True) -> None:
@@ -122,27 +129,36 @@ def restore_bucket_order(ddp: DistributedDataParallel, order: list[list[int]], *
     Raises ValueError if the order is that of another module. Gradients keep their values, so restore them first.
     """
     buckets = list(itertools.takewhile(bool, order))
-    graph = order[len(buckets) + 1 :]
+    graph_rows = order[len(buckets) + 1 :]
     if not _rebuilds(ddp):
-        raise ValueError("the order of DDP's buckets was captured, but this DDP module never rebuilds its buckets")
-    count = len(ddp.reducer.get_backward_stats())
-    if sorted(itertools.chain(*buckets)) != list(range(count)) or [len(row) for row in graph] not in ([], [count] * 2):
-        raise ValueError(f"the captured order of DDP's buckets does not fit a module with {count} parameters")
+        raise ValueError("the snapshot has a DDP bucket order, but this DDP module never rebuilds its buckets")
+
+    num_parameters = len(ddp.reducer.get_backward_stats())
+    buckets_match = sorted(itertools.chain(*buckets)) == list(range(num_parameters))
+    graph_matches = not graph_rows or [len(row) for row in graph_rows] == [num_parameters, num_parameters]
+    if not buckets_match or not graph_matches:
+        raise ValueError(f"the DDP bucket order in the snapshot does not fit a module with {num_parameters} parameters")
+
     if not is_agreed:
-        sizes = [len(bucket) for bucket in buckets] + [0] * (count - len(buckets))
+        sizes = [len(bucket) for bucket in buckets] + [0] * (num_parameters - len(buckets))
         rows = torch.tensor([list(itertools.chain(*buckets)), sizes], device=ddp.device)
         dist.broadcast(rows, group=ddp.process_group, group_src=0)
         buckets = _split(*rows.tolist())
-    order = [*buckets, [], *graph] if graph else buckets
+    order = [*buckets, [], *graph_rows] if graph_rows else buckets
     if bucket_order(ddp) == order:
         return
+
     if not ddp.static_graph:
         ddp.reducer._reset_state()  # the set-up may have made a forward without its backward
-    elif graph and not ddp._static_graph_delay_allreduce_enqueued:
+    elif graph_rows and not ddp._static_graph_delay_allreduce_enqueued:
         with _without_comm_hook(ddp):
-            _teach_graph(ddp, *graph)
-    answers = iter(([*itertools.chain(*buckets), len(buckets)], [len(bucket) for bucket in buckets]))
-    with _answered(ddp, lambda tensor: tensor.copy_(torch.tensor(next(answers), device="cpu"))):
+            _teach_graph(ddp, *graph_rows)
+
+    # The reducer makes two broadcasts: the parameter indices followed by the bucket count, then the bucket sizes.
+    indices = [*itertools.chain(*buckets), len(buckets)]
+    sizes = [len(bucket) for bucket in buckets]
+    broadcasts = iter((indices, sizes))
+    with _answered(ddp, lambda tensor: tensor.copy_(torch.tensor(next(broadcasts), device="cpu"))):
         ddp.reducer._push_all_rebuilt_params()
         if ddp.reducer._rebuild_buckets():
             ddp._has_rebuilt_buckets = True
@@ -158,14 +174,16 @@ def move_gradients_into_buckets(ddp: DistributedDataParallel) -> None:
     if not ddp.gradient_as_bucket_view or not hasattr(ddp, "reducer"):
         return
     for bucket in _buckets(ddp):
-        for parameter, part in zip(bucket.parameters(), bucket.gradients(), strict=False):  # a sparse one has no part
-            if parameter.grad is not None and parameter.grad.dtype == part.dtype:
-                is_dense = torch.empty_like(parameter, device="meta").stride() == parameter.stride()
-                if is_dense:
-                    view = part.as_strided(parameter.shape, parameter.stride())
-                else:
-                    view = part
-                parameter.grad = view.copy_(parameter.grad.detach())
+        # A sparse gradient has no view in its bucket.
+        for parameter, bucket_view in zip(bucket.parameters(), bucket.gradients(), strict=False):
+            if parameter.grad is None or parameter.grad.dtype != bucket_view.dtype:
+                continue
+            is_dense = torch.empty_like(parameter, device="meta").stride() == parameter.stride()
+            if is_dense:
+                view = bucket_view.as_strided(parameter.shape, parameter.stride())
+            else:
+                view = bucket_view
+            parameter.grad = view.copy_(parameter.grad.detach())
 
 
 def _rebuilds(ddp: DistributedDataParallel) -> bool:
@@ -173,34 +191,39 @@ def _rebuilds(ddp: DistributedDataParallel) -> bool:
 
 
 def _split(indices: list[int], sizes: list[int]) -> list[list[int]]:
-    rest = iter(indices)
-    return [list(itertools.islice(rest, size)) for size in sizes if size]
+    remaining = iter(indices)
+    return [list(itertools.islice(remaining, size)) for size in sizes if size]
 
 
 def _with_graph(ddp: DistributedDataParallel, buckets: list[list[int]]) -> list[list[int]]:
     """Add what the reducer of a static graph has learned. Only its log says how often each gradient was ready."""
-    ready = ddp.static_graph and ddp._get_ddp_logging_data().get("prev_iteration_grad_ready_order_indices")
-    if not ready:
+    if not ddp.static_graph:
         return buckets
-    counts = Counter(map(int, ready.split(",")))
-    users = ddp.reducer._get_local_used_map().tolist()
-    return [*buckets, [], [counts[index] for index in range(len(users))], users]
+    ready_order = ddp._get_ddp_logging_data().get("prev_iteration_grad_ready_order_indices")
+    if not ready_order:
+        return buckets
+
+    times_ready = Counter(map(int, ready_order.split(",")))
+    used_map = ddp.reducer._get_local_used_map().tolist()
+    ready_counts = [times_ready[index] for index in range(len(used_map))]
+    return [*buckets, [], ready_counts, used_map]
 
 
 def _teach_graph(ddp: DistributedDataParallel, counts: list[int], users: list[int]) -> None:
     """Take the reducer through its first backward, which has a collective of its own and allows no ``no_sync``."""
-    kept = [(parameter, parameter.grad) for parameter in ddp._module_parameters]
-    for parameter, _ in kept:
+    saved_gradients = [(parameter, parameter.grad) for parameter in ddp._module_parameters]
+    for parameter, _ in saved_gradients:
         parameter.grad = None
-    for parameter in itertools.compress(*ddp._build_params_for_reducer()):  # the reducer needs each sparse gradient
+    parameters, are_sparse = ddp._build_params_for_reducer()
+    for parameter in itertools.compress(parameters, are_sparse):  # the reducer needs each sparse gradient
         parameter.grad = torch.zeros_like(parameter, layout=torch.sparse_coo)
 
-    def answer(tensor: torch.Tensor) -> None:
+    def fill_used_map(tensor: torch.Tensor) -> None:
         if tensor.dtype == torch.int32:  # the map of used parameters; the others are buckets
             tensor.copy_(torch.tensor(users, device="cpu"))
 
     try:
-        with _answered(ddp, answer):
+        with _answered(ddp, fill_used_map):
             ddp.reducer.prepare_for_forward()
             ddp.reducer.prepare_for_backward([])
             for index, count in enumerate(counts):
@@ -209,7 +232,7 @@ def _teach_graph(ddp: DistributedDataParallel, counts: list[int], users: list[in
             ddp.reducer._delay_all_reduce()
         ddp._static_graph_delay_allreduce_enqueued = True
     finally:
-        for parameter, gradient in kept:
+        for parameter, gradient in saved_gradients:
             parameter.grad = gradient
 
 
@@ -220,6 +243,7 @@ def _without_comm_hook(ddp: DistributedDataParallel) -> Iterator[None]:
     if not ddp._comm_hooks or len(parameters) != len(ddp.reducer.get_backward_stats()):
         yield
         return
+
     ddp.reducer._remove_autograd_hooks()
     ddp._ddp_init_helper(parameters, are_sparse, ddp._build_debug_param_to_name_mapping(parameters), True)
     ddp.reducer._set_static_graph()
@@ -248,9 +272,9 @@ class _LocalGroup(dist.ProcessGroup):  # type: ignore[misc]
 
     def broadcast(self, tensors: list[torch.Tensor], opts: object = None) -> dist.Work:
         self._answer(tensors[0])
-        done = torch.futures.Future()
-        done.set_result(tensors)
-        return torch._C._distributed_c10d._create_work_from_future(done)
+        future = torch.futures.Future()
+        future.set_result(tensors)
+        return torch._C._distributed_c10d._create_work_from_future(future)
 
     allreduce = broadcast
 
@@ -282,7 +306,10 @@ class _OnHost(TorchDispatchMode):  # type: ignore[misc]
     def __torch_dispatch__(
         self, function: OpOverload, types: object, args: Sequence[object] = (), kwargs: dict[str, object] | None = None
     ) -> object:
-        return function(*args, **{name: "cpu" if name == "device" else each for name, each in (kwargs or {}).items()})
+        kwargs = dict(kwargs or {})
+        if "device" in kwargs:
+            kwargs["device"] = "cpu"
+        return function(*args, **kwargs)
 
 
 def _buckets(ddp: DistributedDataParallel) -> list[dist.GradBucket]:

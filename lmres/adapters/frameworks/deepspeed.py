@@ -13,7 +13,6 @@ added while a snapshot is taken.
 from __future__ import annotations
 
 import contextlib
-import functools
 from collections.abc import Callable, Iterable, Iterator
 from types import ModuleType
 from typing import Any, ClassVar
@@ -25,7 +24,7 @@ from lmres.adapters.interpose import patches, table
 from lmres.adapters.program import route
 from lmres.adapters.spi.engine import Engine, Forwards
 from lmres.adapters.spi.fit import Fit, taking
-from lmres.adapters.spi.framework import Counters, Framework, Running, shield
+from lmres.adapters.spi.framework import Counters, Framework, Running, objects_on_stack, shield
 from lmres.adapters.variables import names, views
 
 _MODULE = "deepspeed.runtime.engine"
@@ -45,16 +44,28 @@ class DeepSpeed(Framework):
         return hasattr(type(module), "zero_optimization_stage")
 
     def install(self, engine: Engine, forwards: Forwards) -> None:
-        def pipeline(module: ModuleType) -> None:
+        powers = _Powers(engine.optimizers, self.fit)
+
+        def patch_optimizer_setup(module: ModuleType) -> None:
+            shield(engine, module.DeepSpeedEngine, "_configure_optimizer")  # it may step
+
+        def patch_step(module: ModuleType) -> None:
+            _count_steps(engine, self.fit, module.DeepSpeedEngine)
+
+        def limit_zero_state(module: ModuleType) -> None:
+            views.show_only(module.ZeROOptimizer, _STATE)
+
+        def register_pipeline(module: ModuleType) -> None:
             route.WITHIN_A_STEP.add(module.PipelineEngine._exec_schedule.__code__)
 
-        after = functools.partial(self.after_import, engine)
-        powers = _Powers(engine.optimizers, self.fit)
-        after(_MODULE, lambda module: shield(engine, module.DeepSpeedEngine, "_configure_optimizer"))  # it may step
-        after(_MODULE, lambda module: _count_steps(engine, self.fit, module.DeepSpeedEngine))
-        after("deepspeed.runtime.base_optimizer", lambda module: views.show_only(module.ZeROOptimizer, _STATE))
-        after("deepspeed.runtime.pipe.engine", pipeline)
-        after(_ADAM, lambda module: powers.watch(module.DeepSpeedCPUAdam, lambda: self.keep(engine, _ADAM, powers)))
+        def patch_cpu_adam(module: ModuleType) -> None:
+            powers.watch(module.DeepSpeedCPUAdam, lambda: self.keep(engine, _ADAM, powers))
+
+        self.after_import(engine, _MODULE, patch_optimizer_setup)
+        self.after_import(engine, _MODULE, patch_step)
+        self.after_import(engine, "deepspeed.runtime.base_optimizer", limit_zero_state)
+        self.after_import(engine, "deepspeed.runtime.pipe.engine", register_pipeline)
+        self.after_import(engine, _ADAM, patch_cpu_adam)
         names.LEFT_OUT.update(f"deepspeed.{name}" for name in _OF_ONE_PROCESS)
 
     def shards(self, module: Module) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
@@ -73,18 +84,18 @@ class DeepSpeed(Framework):
                 module.optimizer._partition_all_parameters()
 
     def move_to(self, step: int, running: Running) -> Counters:
-        held = (value for _, variables in running for value in variables.values())
-        found = (each for value in held for each in (value, *getattr(value, "__dict__", {}).values()))
-        engines = {id(each): each for each in found if self.manages(each)}.values()
-        for each in engines:
-            steps = step - each.global_steps
-            each.global_steps = step
-            each.micro_steps += steps * each.gradient_accumulation_steps()
-            each.global_samples += steps * each.train_batch_size()
-            if steps and hasattr(each.lr_scheduler, "last_batch_iteration"):  # one of DeepSpeed's own
-                each.lr_scheduler.step(each.lr_scheduler.last_batch_iteration + steps)
-        is_scaled = any(each.fp16_enabled() for each in engines)
-        return Counters(lost="the state lacks DeepSpeed's scale of the loss" if is_scaled else "")
+        engines = {id(obj): obj for obj in objects_on_stack(running) if self.manages(obj)}.values()
+        for engine in engines:
+            skipped_steps = step - engine.global_steps
+            engine.global_steps = step
+            engine.micro_steps += skipped_steps * engine.gradient_accumulation_steps()
+            engine.global_samples += skipped_steps * engine.train_batch_size()
+            if skipped_steps and hasattr(engine.lr_scheduler, "last_batch_iteration"):  # one of DeepSpeed's own
+                engine.lr_scheduler.step(engine.lr_scheduler.last_batch_iteration + skipped_steps)
+
+        if any(engine.fp16_enabled() for engine in engines):
+            return Counters(lost="the state lacks DeepSpeed's loss scale")
+        return Counters()
 
     def loss_scale(self, root: Module) -> float | None:
         if root.fp16_enabled():
@@ -99,9 +110,9 @@ class DeepSpeed(Framework):
     @contextlib.contextmanager
     def shown(self, module: Module) -> Iterator[None]:
         optimizer = module.optimizer
-        is_hidden = hasattr(optimizer, "_set_fp32_optimizer_param_groups") and not any(
-            each["params"] for each in optimizer.optimizer.param_groups
-        )
+        is_hidden = False
+        if hasattr(optimizer, "_set_fp32_optimizer_param_groups"):
+            is_hidden = not any(group["params"] for group in optimizer.optimizer.param_groups)
         if is_hidden:
             optimizer._set_fp32_optimizer_param_groups()
         try:
@@ -117,44 +128,49 @@ class DeepSpeed(Framework):
 def _problem_of(engine: Any) -> str:
     """Return why the state of DeepSpeed's engine cannot be captured; empty if it can."""
     if any(getattr(engine.optimizer, name, False) for name in ("swap_optimizer", "params_in_nvme_and_cpu")):
-        return "DeepSpeed keeps a part of the state on disk, where it is not captured"
+        return "DeepSpeed keeps part of the training state on disk (NVMe offload), where it cannot be captured"
+
     config = engine._config.zero_config
-    beside = {
+    async_features = {
         "ZenFlow": getattr(config, "zenflow", None),  # these depend on the version
         "Reflow": getattr(config, "reflow", None),
         "SuperOffload": getattr(getattr(config, "offload_optimizer", None), "super_offload", None),
     }
-    name = next((name for name, is_used in beside.items() if is_used), None)
-    if not name:
-        return ""
-    return f"DeepSpeed's {name} changes the state while the program computes, so it cannot be captured"
+    for name, is_enabled in async_features.items():
+        if is_enabled:
+            return f"DeepSpeed's {name} changes the state in the background, so the state cannot be captured"
+    return ""
 
 
 def _count_steps(engine: Engine, fit: Fit, kind: Any) -> None:
-    step = taking(kind.step, "lr_kwargs")
+    original_step = taking(kind.step, "lr_kwargs")
 
     @patches.replacing(table.DEEPSPEED, kind, "step")
     def counted(self: Any, lr_kwargs: object = None, *args: object, **kwargs: object) -> object:
-        is_last = None
+        if not engine.outside():
+            return original_step(self, lr_kwargs, *args, **kwargs)
+
+        with fit.tried():
+            if engine.is_protected and (problem := _problem_of(self)):
+                engine.refuse(problem)
+
+        is_boundary = None  # stays None if this version of DeepSpeed cannot be inspected
         optimizer = None
-        if engine.outside():
-            with fit.tried():
-                if engine.is_protected and (problem := _problem_of(self)):
-                    engine.refuse(problem)
-            with fit.tried():
-                optimizer = self.optimizer
-                while not isinstance(optimizer, torch.optim.Optimizer) and hasattr(optimizer, "optimizer"):
-                    optimizer = optimizer.optimizer
-                # In newer versions a program may call ``step`` only at the end of an accumulation.
-                is_managed = getattr(self, "managed_gradient_accumulation", None)
-                is_last = self.is_gradient_accumulation_boundary() or (is_managed is not None and not is_managed())
-        if is_last is None:
-            return step(self, lr_kwargs, *args, **kwargs)
-        if is_last:
+        with fit.tried():
+            optimizer = self.optimizer
+            while not isinstance(optimizer, torch.optim.Optimizer) and hasattr(optimizer, "optimizer"):
+                optimizer = optimizer.optimizer
+            # In newer versions a program may call ``step`` only at the end of an accumulation.
+            is_managed = getattr(self, "managed_gradient_accumulation", None)
+            is_boundary = self.is_gradient_accumulation_boundary() or (is_managed is not None and not is_managed())
+        if is_boundary is None:
+            return original_step(self, lr_kwargs, *args, **kwargs)
+
+        if is_boundary:
             engine.before_step(counted=optimizer)
         with engine.ours:
-            result = step(self, lr_kwargs, *args, **kwargs)
-        if is_last:
+            result = original_step(self, lr_kwargs, *args, **kwargs)
+        if is_boundary:
             engine.attempted(optimizer)
         return result
 
@@ -170,29 +186,33 @@ class _Powers:
         """For each optimizer the first and the last of the steps that it has made in a row."""
 
     def watch(self, kind: Any, on_use: Callable[[], None]) -> None:
-        make = kind.__init__
-        step = kind.step
+        original_init = kind.__init__
+        original_step = kind.step
 
         @patches.replacing(table.DEEPSPEED, kind, "__init__")
         def __init__(adam: torch.optim.Optimizer, *args: object, **kwargs: object) -> None:
-            make(adam, *args, **kwargs)
+            original_init(adam, *args, **kwargs)
             on_use()
 
         @patches.replacing(table.DEEPSPEED, kind, "step")
         def counted(adam: torch.optim.Optimizer, *args: object, **kwargs: object) -> object:
-            result = step(adam, *args, **kwargs)
+            result = original_step(adam, *args, **kwargs)
             with self._fit.tried():
-                made = max((state["step"] for state in adam.state.values()), default=0)
+                current = max((state["step"] for state in adam.state.values()), default=0)
                 first, last = self._steps.get(adam.opt_id, (1, 0))
-                self._steps[adam.opt_id] = first if made in (last, last + 1) else made, made
+                if current not in (last, last + 1):
+                    first = current
+                self._steps[adam.opt_id] = first, current
             return result
 
     def state_dict(self) -> dict[str, object]:
-        return {"steps": [[number, *steps] for number, steps in self._steps.items()]}
+        return {"steps": [[opt_id, *steps] for opt_id, steps in self._steps.items()]}
 
     def load_state_dict(self, state: dict[str, list[list[int]]]) -> None:
-        self._steps = {number: (first, last) for number, first, last in state["steps"]}
-        for adam in (each for each in self._optimizers if hasattr(each, "ds_opt_adam")):
+        self._steps = {opt_id: (first, last) for opt_id, first, last in state["steps"]}
+        for adam in self._optimizers:
+            if not hasattr(adam, "ds_opt_adam"):
+                continue
             with self._fit.tried():
                 first, last = self._steps.get(adam.opt_id, (1, 0))
                 for step in (last + 2, *range(first, last + 1)):  # after a gap it begins anew

@@ -23,7 +23,9 @@ class Fsdp2(Framework):
 
     def manages(self, module: Module) -> bool:
         """Return whether ``fully_shard`` was applied to the module, or shards its parameters with those of a parent."""
-        return hasattr(module, "_get_fsdp_state") or (
+        if hasattr(module, "_get_fsdp_state"):
+            return True
+        return (
             getattr(module, "_is_fsdp_managed_module", False) is True
             and any(parameter is not None for parameter in module._parameters.values())
             and not is_flattened(module)  # FSDP1 marks its modules in the same way
@@ -40,21 +42,24 @@ class Fsdp2(Framework):
         gather their parameters ahead, and other ranks have not made them."""
         if not hasattr(module, "_get_fsdp_state"):
             return
+
         state = module._get_fsdp_state()
         state._state_ctx.iter_forward_root = None
         state._modules_to_run_forward.clear()
-        state._training_state = idle = type(state._training_state).IDLE
+        idle = type(state._training_state).IDLE
+        state._training_state = idle
         getattr(state._comm_ctx, "post_forward_order", []).clear()  # made by the first forward
         for group in _groups_of(state):
             group._training_state = idle
             group.wait_for_unshard()
             group._post_forward_indices.clear()
+
         if any(hasattr(parameter, "_unsharded_param") for parameter in _parameters_of(module)):
             module.reshard()
 
     def class_of(self, module: Module) -> type:
         classes = type(module).__mro__
-        names = [kind.__name__ for kind in classes]
+        names = [cls.__name__ for cls in classes]
         if _MARK in names:
             return classes[names.index(_MARK) + 1]
         return classes[0]
@@ -68,11 +73,13 @@ class Fsdp2(Framework):
         for parameter in _parameters_of(module):
             shard = parameter.sharded_param
             info = parameter._module_info
-            dtype = (parameter.mp_policy.param_dtype if shard.is_floating_point() else None) or shard.dtype
-            like = Like(tuple(parameter._orig_size), dtype, parameter.device, dtype.is_floating_point)
-            yield info.module, info.param_name, like
+            dtype = shard.dtype
+            if shard.is_floating_point():
+                dtype = parameter.mp_policy.param_dtype or dtype
+            spec = Like(tuple(parameter._orig_size), dtype, parameter.device, dtype.is_floating_point)
+            yield info.module, info.param_name, spec
             for owner, name in zip(info.shared_modules, info.shared_param_names, strict=True):
-                yield owner, name, like
+                yield owner, name, spec
 
 
 def _parameters_of(module: Module) -> list[Any]:
@@ -84,9 +91,8 @@ def _parameters_of(module: Module) -> list[Any]:
 
 def _groups_of(state: Any) -> list[Any]:
     groups: list[Any] | None = getattr(state, "_fsdp_param_groups", None)
-    if groups is None:
-        if getattr(state, "_fsdp_param_group", None):
-            groups = [state._fsdp_param_group]
-        else:
-            groups = []
-    return groups
+    if groups is not None:
+        return groups
+    if getattr(state, "_fsdp_param_group", None):
+        return [state._fsdp_param_group]
+    return []

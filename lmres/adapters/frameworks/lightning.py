@@ -21,7 +21,7 @@ import itertools
 import math
 import sys
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from types import ModuleType, SimpleNamespace
 from typing import Any, ClassVar
 
@@ -53,70 +53,98 @@ class Lightning(Framework):
         return root._forward_module.module
 
     def has_finished(self, thing: Any) -> bool:
-        kinds = (sys.modules.get(f"{trainer}.callbacks.early_stopping") for trainer, _ in _PACKAGES)
-        return any(each and issubclass(type(thing), each.EarlyStopping) and thing.stopped_epoch for each in kinds)
+        for trainer_package, _ in _PACKAGES:
+            module = sys.modules.get(f"{trainer_package}.callbacks.early_stopping")
+            if module and issubclass(type(thing), module.EarlyStopping) and thing.stopped_epoch:
+                return True
+        return False
 
     def move_to(self, step: int, running: Running) -> Counters:
-        found = next((each for name, each in running if name == "advance" and "data_fetcher" in each), None)
-        if found is None:
+        loop_scope = next((scope for name, scope in running if name == "advance" and "data_fetcher" in scope), None)
+        if loop_scope is None:
             return Counters()
-        loop = found["self"]
-        fetcher = found["data_fetcher"]
+        loop = loop_scope["self"]
+        fetcher = loop_scope["data_fetcher"]
         trainer = loop.trainer
-        batches = loop.batch_progress
-        size = trainer.accumulate_grad_batches
-        length = trainer.num_training_batches
-        epoch, made = divmod(step, math.ceil(length / size)) if math.isfinite(length) else (0, step)
-        before = made * size
-        steps = step - loop._batches_that_stepped
-        _count_on(batches.total, (epoch and epoch * length) + before - batches.total.completed)
-        fetcher.fetched += before - batches.current.completed
-        _count_on(batches.current, before - batches.current.completed)
-        batches.is_last_batch = fetcher.done = fetcher.length is not None and fetcher.fetched >= fetcher.length
+        progress = loop.batch_progress
+        batches_per_step = trainer.accumulate_grad_batches
+        epoch_length = trainer.num_training_batches
+
+        epoch = 0
+        step_in_epoch = step
+        if math.isfinite(epoch_length):
+            epoch, step_in_epoch = divmod(step, math.ceil(epoch_length / batches_per_step))
+        batch_index = step_in_epoch * batches_per_step
+        total_batches = batch_index
+        if epoch:  # otherwise the length may be infinite
+            total_batches += epoch * epoch_length
+        skipped_steps = step - loop._batches_that_stepped
+
+        _count_on(progress.total, total_batches - progress.total.completed)
+        skipped_batches = batch_index - progress.current.completed
+        fetcher.fetched += skipped_batches
+        _count_on(progress.current, skipped_batches)
+        is_exhausted = fetcher.length is not None and fetcher.fetched >= fetcher.length
+        progress.is_last_batch = is_exhausted
+        fetcher.done = is_exhausted
+
         for tracker in (trainer.fit_loop.epoch_progress.total, trainer.fit_loop.epoch_progress.current):
             _count_on(tracker, epoch - tracker.completed)
         if trainer.lightning_module.automatic_optimization:
-            _count_on(loop.automatic_optimization.optim_progress.optimizer.step.total, steps)
+            _count_on(loop.automatic_optimization.optim_progress.optimizer.step.total, skipped_steps)
         else:
-            _count_on(loop.manual_optimization.optim_step_progress.total, steps * len(trainer.optimizers))
+            _count_on(loop.manual_optimization.optim_step_progress.total, skipped_steps * len(trainer.optimizers))
         loop._batches_that_stepped = step
-        lost = "the state lacks Lightning's metrics and what its callbacks have counted"
-        closure = next((each["closure"] for name, each in running if name == "run" and "closure" in each), None)
-        if size > 1 and before + 1 == length and closure and not trainer.strategy.handles_gradient_accumulation:
-            # It has already decided not to step after this batch, which is the last one of the epoch.
-            def step_first(consume: Callable[[], object] = closure.consume_result) -> object:
-                loop.automatic_optimization._optimizer_step(before, lambda: closure._result.loss)
-                return consume()
 
-            closure.consume_result = step_first
-            trainer.strategy.model.require_backward_grad_sync = True
-        variables = {"advance.batch_idx": before}
-        return Counters(is_of_loop=True, variables=variables, epoch=epoch, batches=before, lost=lost)
+        closure = next((scope["closure"] for name, scope in running if name == "run" and "closure" in scope), None)
+        ends_accumulation_early = batches_per_step > 1 and batch_index + 1 == epoch_length
+        if ends_accumulation_early and closure and not trainer.strategy.handles_gradient_accumulation:
+            _force_optimizer_step(loop, closure, batch_index)
+
+        return Counters(
+            is_of_loop=True,
+            variables={"advance.batch_idx": batch_index},
+            epoch=epoch,
+            batches=batch_index,
+            lost="the state lacks Lightning's metrics and the counters of its callbacks",
+        )
 
     def install(self, engine: Engine, forwards: Forwards) -> None:
-        after = functools.partial(self.after_import, engine)
-        numbers = itertools.count(1)
+        on_import = functools.partial(self.after_import, engine)
+        logger_ids = itertools.count(1)
 
-        def loggers(module: ModuleType) -> None:
-            kinds = [each for each in vars(module).values() if isinstance(each, type)]
-            for kind in kinds:
-                if kind.__module__ == module.__name__ and "_get_next_version" in vars(kind):
-                    _keep_version(engine, kind, numbers)
+        def patch_loggers(module: ModuleType) -> None:
+            classes = [value for value in vars(module).values() if isinstance(value, type)]
+            for cls in classes:
+                if cls.__module__ == module.__name__ and "_get_next_version" in vars(cls):
+                    _keep_version(engine, cls, logger_ids)
             if hasattr(module, "_ExperimentWriter"):
                 _keep_table(engine, self.fit, module._ExperimentWriter)
 
         for trainer, fabric in _PACKAGES:
             names.LEFT_OUT.add(f"{trainer}.callbacks.progress")
             names.LEFT_OUT.add(f"{fabric}.utilities.throughput")  # it raises if a new job's seconds are fewer
-            after(f"{fabric}.utilities.throughput", lambda module: _forget_round(engine, module.Throughput))
-            after(trainer, leave_out)
-            after(fabric, leave_out)
-            after(f"{trainer}.loops.training_epoch_loop", lambda module: _any_rank_tells(module._TrainingEpochLoop))
-            after(f"{trainer}.strategies.strategy", functools.partial(_show_steps, engine, forwards))
-            after(f"{trainer}.callbacks.model_checkpoint", functools.partial(_ignore_lost_files, engine, self.fit))
-            after(f"{fabric}.loggers.csv_logs", loggers, cost="logs")
-            after(f"{fabric}.loggers.tensorboard", loggers, cost="logs")
-            after(f"{trainer}.loggers.tensorboard", loggers, cost="logs")
+            on_import(f"{fabric}.utilities.throughput", lambda module: _forget_round(engine, module.Throughput))
+            on_import(trainer, leave_out)
+            on_import(fabric, leave_out)
+            on_import(f"{trainer}.loops.training_epoch_loop", lambda module: _any_rank_tells(module._TrainingEpochLoop))
+            on_import(f"{trainer}.strategies.strategy", functools.partial(_show_steps, engine, forwards))
+            on_import(f"{trainer}.callbacks.model_checkpoint", functools.partial(_ignore_lost_files, engine, self.fit))
+            on_import(f"{fabric}.loggers.csv_logs", patch_loggers, cost="logs")
+            on_import(f"{fabric}.loggers.tensorboard", patch_loggers, cost="logs")
+            on_import(f"{trainer}.loggers.tensorboard", patch_loggers, cost="logs")
+
+
+def _force_optimizer_step(loop: Any, closure: Any, batch_index: int) -> None:
+    """Step the optimizer after the last batch of an epoch, although Lightning has already decided to accumulate."""
+    consume_result = closure.consume_result
+
+    def step_first() -> object:
+        loop.automatic_optimization._optimizer_step(batch_index, lambda: closure._result.loss)
+        return consume_result()
+
+    closure.consume_result = step_first
+    loop.trainer.strategy.model.require_backward_grad_sync = True
 
 
 def _count_on(tracker: object, count: int) -> None:
@@ -130,7 +158,7 @@ def _any_rank_tells(kind: Any) -> None:
 
 def _forget_round(engine: Memory, kind: Any) -> None:
     """A round of the resume must leave no counts in a ``Throughput``, which raises unless the next ones are higher."""
-    update = kind.update
+    original_update = kind.update
     stale = weakref.WeakSet[object]()
 
     @patches.replacing(table.LIGHTNING, kind, "update")
@@ -140,7 +168,7 @@ def _forget_round(engine: Memory, kind: Any) -> None:
             self.reset()
         if engine.resume_step and engine.phase != "live":
             stale.add(self)
-        return update(self, *args, **kwargs)
+        return original_update(self, *args, **kwargs)
 
 
 def _show_steps(engine: Engine, forwards: Forwards, strategy: ModuleType) -> None:
@@ -163,10 +191,10 @@ def _keep_version(engine: Engine, kind: Any, numbers: Iterator[int]) -> None:
 
     @patches.replacing(table.LIGHTNING, kind, "_get_next_version")
     def _get_next_version(self: object, *args: object, **kwargs: object) -> object:
-        name = f"version of Lightning's log {next(numbers)}"
-        if name not in engine.learned:
-            engine.learned[name] = original(self, *args, **kwargs)
-        return engine.learned[name]
+        key = f"version of Lightning's log {next(numbers)}"
+        if key not in engine.learned:
+            engine.learned[key] = original(self, *args, **kwargs)
+        return engine.learned[key]
 
 
 def _ignore_lost_files(engine: Engine, fit: Fit, module: ModuleType) -> None:
@@ -175,61 +203,69 @@ def _ignore_lost_files(engine: Engine, fit: Fit, module: ModuleType) -> None:
 
     @patches.replacing(table.LIGHTNING, module.ModelCheckpoint, "file_exists")
     def file_exists(self: Any, filepath: str, *args: object, **kwargs: object) -> bool:
-        files = None
+        real_filesystem = None
         if engine.is_lost(filepath):
             with fit.tried():
-                files, self._fs = self._fs, SimpleNamespace(exists=lambda path: False)  # rank 0 decides for all
+                real_filesystem = self._fs
+                self._fs = SimpleNamespace(exists=lambda path: False)  # rank 0 decides for all
         try:
             return bool(original(self, filepath, *args, **kwargs))
         finally:
-            if files is not None:
-                self._fs = files
+            if real_filesystem is not None:
+                self._fs = real_filesystem
 
 
 def _keep_table(engine: Memory, fit: Fit, kind: Any) -> None:
     """Patch ``kind``, the class that writes the table."""
-    create = kind.__init__
-    save = kind.save
-    check = getattr(kind, "_check_log_dir_exists", None)
-    own = weakref.WeakSet[object]()  # other writers have yet to take over the table of an earlier process
+    original_init = kind.__init__
+    original_save = kind.save
+    original_check = getattr(kind, "_check_log_dir_exists", None)
+    synced_writers = weakref.WeakSet[object]()  # other writers have yet to take over the table of an earlier process
 
-    def is_there() -> bool:
+    def is_resuming() -> bool:
         return engine.resume_step > 0 and engine.phase != "live"
 
-    def is_kept() -> bool:
-        return is_there() or NO_REPEAT in engine.learned
+    def keeps_existing_file() -> bool:
+        return is_resuming() or NO_REPEAT in engine.learned
 
     @patches.replacing(table.LIGHTNING, kind, "__init__")
-    def patched_create(self: object, *args: object, **kwargs: object) -> None:
-        create(self, *args, **kwargs)
-        if not is_kept():
-            own.add(self)
+    def patched_init(self: object, *args: object, **kwargs: object) -> None:
+        original_init(self, *args, **kwargs)
+        if not keeps_existing_file():
+            synced_writers.add(self)
             with fit.tried("logs"):
                 engine.learned[_count_name(self)] = 0
 
     @patches.replacing(table.LIGHTNING, kind, "save")
     def patched_save(self: Any, *args: object, **kwargs: object) -> object:
-        name = ""
-        count = 0
+        key = ""
+        new_rows = 0
         with fit.tried("logs"):
-            if is_there():
+            if is_resuming():
                 self._record_new_keys()
                 self.metrics = []
                 return None
-            name = _count_name(self)
-            count = len(self.metrics)
-            if count and self not in own:
-                own.add(self)
+            key = _count_name(self)
+            new_rows = len(self.metrics)
+            if new_rows and self not in synced_writers:
+                synced_writers.add(self)
                 with contextlib.suppress(OSError, ValueError, csv.Error):  # the table may be on another host
                     _continue_table(engine, self)
-        result = save(self, *args, **kwargs)
-        if name:
-            engine.learned[name] = engine.learned.get(name, 0) + count
+
+        result = original_save(self, *args, **kwargs)
+        if key:
+            engine.learned[key] = engine.learned.get(key, 0) + new_rows
         return result
 
-    if check is not None:
-        unless_there = functools.wraps(check)(lambda *args, **kwargs: None if is_kept() else check(*args, **kwargs))
-        patches.put(table.LIGHTNING, kind, "_check_log_dir_exists", unless_there)
+    if original_check is not None:
+
+        @functools.wraps(original_check)
+        def patched_check(*args: object, **kwargs: object) -> object:
+            if keeps_existing_file():
+                return None
+            return original_check(*args, **kwargs)
+
+        patches.put(table.LIGHTNING, kind, "_check_log_dir_exists", patched_check)
 
 
 def _count_name(writer: Any) -> str:
@@ -238,23 +274,28 @@ def _count_name(writer: Any) -> str:
 
 def _continue_table(engine: Memory, writer: Any) -> None:
     """Give the writer the columns of its table, and remove the rows that it will write again."""
-    files = writer._fs
+    filesystem = writer._fs
     path = writer.metrics_file_path
-    name = _count_name(writer)
-    with files.open(path, "r", newline="") as file:
+    key = _count_name(writer)
+    with filesystem.open(path, "r", newline="") as file:
         columns, *rows = csv.reader(file)
     writer.metrics_keys = columns  # perhaps with columns of lost steps
-    written = engine.learned.get(name, len(rows))
-    kept = len(rows)
+
+    captured_rows = engine.learned.get(key, len(rows))
+    rows_to_keep = len(rows)
     # No step is repeated by a replica that joins others, nor by a program that has loaded a newer checkpoint.
     if not engine.is_followed and NO_REPEAT not in engine.learned:
-        first = writer.metrics[0]
-        kept = next((at for at in range(written, len(rows)) if _repeats(first, columns, rows[at])), kept)
-    if kept < len(rows):
-        with files.open(f"{path}.new", "w", newline="") as file:  # a failure now must not damage the table
-            csv.writer(file).writerows([columns, *rows[:kept]])
-        files.mv(f"{path}.new", path)
-    engine.learned[name] = max(written, kept)
+        first_metrics = writer.metrics[0]
+        for index in range(captured_rows, len(rows)):
+            if _repeats(first_metrics, columns, rows[index]):
+                rows_to_keep = index
+                break
+
+    if rows_to_keep < len(rows):
+        with filesystem.open(f"{path}.new", "w", newline="") as file:  # a failure now must not damage the table
+            csv.writer(file).writerows([columns, *rows[:rows_to_keep]])
+        filesystem.mv(f"{path}.new", path)
+    engine.learned[key] = max(captured_rows, rows_to_keep)
 
 
 def _repeats(metrics: dict[str, object], columns: list[str], row: list[str]) -> bool:

@@ -44,16 +44,17 @@ class Megatron(Framework):
         return "bucket_groups" in vars(module)
 
     def install(self, engine: Engine, forwards: Forwards) -> None:
-        def schedules(module: ModuleType) -> None:
-            found = (each for name, each in vars(module).items() if name.startswith("forward_backward_"))
-            route.WITHIN_A_STEP.update(each.__code__ for each in found)
+        def register_schedules(module: ModuleType) -> None:
+            for name, function in vars(module).items():
+                if name.startswith("forward_backward_"):
+                    route.WITHIN_A_STEP.add(function.__code__)
 
-        after = functools.partial(self.after_import, engine)
-        after("megatron.core", leave_out)
-        after("megatron.core.tensor_parallel.random", functools.partial(self._keep_state, engine))
-        after("megatron.core.optimizer.optimizer", functools.partial(_count_overflows, engine, self.fit))
-        after("megatron.core.pipeline_parallel.schedules", schedules)
-        after("megatron.core.distributed.fsdp.mcore_fsdp_adapter", functools.partial(_refuse_fsdp, engine))
+        on_import = functools.partial(self.after_import, engine)
+        on_import("megatron.core", leave_out)
+        on_import("megatron.core.tensor_parallel.random", functools.partial(self._keep_state, engine))
+        on_import("megatron.core.optimizer.optimizer", functools.partial(_count_overflows, engine, self.fit))
+        on_import("megatron.core.pipeline_parallel.schedules", register_schedules)
+        on_import("megatron.core.distributed.fsdp.mcore_fsdp_adapter", functools.partial(_refuse_fsdp, engine))
         names.LEFT_OUT.update(f"megatron.core.{name}" for name in _OF_ONE_PROCESS)
 
     def release(self, module: Module) -> None:
@@ -67,17 +68,20 @@ class Megatron(Framework):
 
     def move_to(self, step: int, running: Running) -> Counters:
         """Megatron-LM steps its schedule by the samples of a batch, other programs by one."""
-        calculator = sys.modules.get("megatron.core.num_microbatches_calculator")
-        sizes = getattr(calculator, "_GLOBAL_NUM_MICROBATCHES_CALCULATOR", None)
-        size = sizes.get_current_global_batch_size() if sizes is not None else 1
-        for each in (value for _, variables in running for value in variables.values()):
-            if type(each).__name__ == "OptimizerParamScheduler":
-                each.num_steps = step * size
-        return Counters(lost="the position of Megatron's schedule was computed from the step")
+        module = sys.modules.get("megatron.core.num_microbatches_calculator")
+        calculator = getattr(module, "_GLOBAL_NUM_MICROBATCHES_CALCULATOR", None)
+        increment = calculator.get_current_global_batch_size() if calculator is not None else 1
+        for _, variables in running:
+            for value in variables.values():
+                if type(value).__name__ == "OptimizerParamScheduler":
+                    value.num_steps = step * increment
+        return Counters(lost="the position of Megatron's learning rate schedule was estimated from the step")
 
     def loss_scale(self, root: Module) -> torch.Tensor | float | None:
-        scaled = root.config.grad_scale_func if root.config.fp16 else None
-        return None if scaled is None else scaled(1.0)
+        if not root.config.fp16:
+            return None
+        scale_loss = root.config.grad_scale_func
+        return None if scale_loss is None else scale_loss(1.0)
 
     def scratch(self, module: Module) -> Iterator[torch.Tensor]:
         with self.fit.tried():
@@ -88,17 +92,21 @@ class Megatron(Framework):
         return root.module
 
     def replay_layers(self, root: Module) -> Iterator[Module]:
-        return (each for each in root.modules() if self.stand_in_for(each) is not None)
+        return (module for module in root.modules() if self.stand_in_for(module) is not None)
 
     def stand_in_for(self, module: Module) -> Module | None:
         if type(module) in _OF_TORCH:
             return module
-        plain = (each for each in module._parameters.values() if type(each) is torch.nn.Parameter)
-        matrix = next((each for each in plain if each.dim() == 2), None)
-        name = type(module).__name__
-        if matrix is not None and name == "VocabParallelEmbedding":
+
+        parameters = (parameter for parameter in module._parameters.values() if type(parameter) is torch.nn.Parameter)
+        matrix = next((parameter for parameter in parameters if parameter.dim() == 2), None)
+        if matrix is None:
+            return None
+
+        class_name = type(module).__name__
+        if class_name == "VocabParallelEmbedding":
             return torch.nn.Embedding.from_pretrained(matrix.detach(), freeze=not matrix.requires_grad)
-        if matrix is not None and any(part in name for part in _PRODUCTS):
+        if any(fragment in class_name for fragment in _PRODUCTS):
             return LinearProduct(matrix)
         return None
 
@@ -124,20 +132,21 @@ class LinearProduct(torch.nn.Linear):  # type: ignore[misc]
 
 
 def _count_overflows(engine: Engine, fit: Fit, module: ModuleType) -> None:
-    for kind in (module.MixedPrecisionOptimizer, module.ChainedOptimizer):
-        patches.wrap(table.MEGATRON, kind, "step", functools.partial(_counted, engine, fit))
+    for cls in (module.MixedPrecisionOptimizer, module.ChainedOptimizer):
+        patches.wrap(table.MEGATRON, cls, "step", functools.partial(_counted, engine, fit))
 
 
 def _counted(engine: Engine, fit: Fit, original: Callable[..., object]) -> Callable[..., object]:
     def step(self: object, *args: object, **kwargs: object) -> object:
-        attempts = engine.attempts
+        attempts_before = engine.attempts
         result = original(self, *args, **kwargs)
-        inner = []
+
+        torch_optimizers = []
         with fit.tried():
-            parts = getattr(self, "chained_optimizers", [self])
-            inner = [each.optimizer for each in parts if each.optimizer is not None]
-        if inner and engine.attempts == attempts and engine.outside():
-            engine.attempted(inner[0])
+            wrappers = getattr(self, "chained_optimizers", [self])
+            torch_optimizers = [wrapper.optimizer for wrapper in wrappers if wrapper.optimizer is not None]
+        if torch_optimizers and engine.attempts == attempts_before and engine.outside():
+            engine.attempted(torch_optimizers[0])
         return result
 
     return step
@@ -145,12 +154,12 @@ def _counted(engine: Engine, fit: Fit, original: Callable[..., object]) -> Calla
 
 def _refuse_fsdp(engine: Engine, module: ModuleType) -> None:
     """Newer versions have several classes, and a function with the name of the old one."""
-    named = (each for name, each in vars(module).items() if name.startswith("FullyShardedDataParallel"))
-    kinds = [each for each in named if isinstance(each, type)]
-    if not kinds:
+    candidates = (value for name, value in vars(module).items() if name.startswith("FullyShardedDataParallel"))
+    classes = [value for value in candidates if isinstance(value, type)]
+    if not classes:
         raise AttributeError(f"{module.__name__} has no class FullyShardedDataParallel")
-    for kind in kinds:
-        patches.wrap(table.MEGATRON, kind, "__init__", functools.partial(_refusing, engine))
+    for cls in classes:
+        patches.wrap(table.MEGATRON, cls, "__init__", functools.partial(_refusing, engine))
 
 
 def _refusing(engine: Engine, create: Callable[..., object]) -> Callable[..., object]:
@@ -170,20 +179,20 @@ class _Generators:
 
     def state_dict(self) -> dict[str, torch.Tensor]:
         with self._fit.tried():
-            held = self._module.get_cuda_rng_tracker().get_states()
-            return {name: h.get_state() if isinstance(h, torch.Generator) else h for name, h in held.items()}
+            rngs = self._module.get_cuda_rng_tracker().get_states()
+            return {name: rng.get_state() if isinstance(rng, torch.Generator) else rng for name, rng in rngs.items()}
         return {}
 
     def load_state_dict(self, state: Mapping[str, torch.Tensor]) -> None:
         with self._fit.tried():
             tracker = self._module.get_cuda_rng_tracker()
-            held = tracker.get_states()
+            rngs = tracker.get_states()
             for name, value in state.items():
-                if isinstance(held.get(name), torch.Generator):
-                    held[name].set_state(value)
+                if isinstance(rngs.get(name), torch.Generator):
+                    rngs[name].set_state(value)
                 else:
-                    held[name] = value
-            tracker.set_states(held)
+                    rngs[name] = value
+            tracker.set_states(rngs)
 
 
 class _ExpertLosses:
@@ -195,18 +204,18 @@ class _ExpertLosses:
 
     def state_dict(self) -> dict[str, torch.Tensor]:
         with self._fit.tried():
-            if (tracking := sys.modules.get(f"{_EXPERTS}.moe_logging")) is not None:
-                return {name: each.values for name, each in tracking.get_moe_metrics_tracker().metrics.items()}
-            if (old := sys.modules.get(f"{_EXPERTS}.moe_utils")) is not None:
-                return {name: each["values"] for name, each in old.get_moe_layer_wise_logging_tracker().items()}
+            if (moe_logging := sys.modules.get(f"{_EXPERTS}.moe_logging")) is not None:
+                return {name: entry.values for name, entry in moe_logging.get_moe_metrics_tracker().metrics.items()}
+            if (moe_utils := sys.modules.get(f"{_EXPERTS}.moe_utils")) is not None:
+                return {name: entry["values"] for name, entry in moe_utils.get_moe_layer_wise_logging_tracker().items()}
         return {}
 
     def load_state_dict(self, state: Mapping[str, torch.Tensor]) -> None:
         with self._fit.tried():
             for name, values in state.items():
-                if (tracking := sys.modules.get(f"{_EXPERTS}.moe_logging")) is not None:
-                    entries = tracking.get_moe_metrics_tracker().metrics
-                    entries.setdefault(name, tracking.MetricEntry(values)).values = values
+                if (moe_logging := sys.modules.get(f"{_EXPERTS}.moe_logging")) is not None:
+                    entries = moe_logging.get_moe_metrics_tracker().metrics
+                    entries.setdefault(name, moe_logging.MetricEntry(values)).values = values
                 else:
-                    held = sys.modules[f"{_EXPERTS}.moe_utils"].get_moe_layer_wise_logging_tracker()
-                    held.setdefault(name, {})["values"] = values
+                    tracker = sys.modules[f"{_EXPERTS}.moe_utils"].get_moe_layer_wise_logging_tracker()
+                    tracker.setdefault(name, {})["values"] = values

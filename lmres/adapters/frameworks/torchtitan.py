@@ -21,25 +21,30 @@ class TorchTitan(Framework):
     cost = "exactness"
 
     def move_to(self, step: int, running: Running) -> Counters:
-        found = next((each for name, each in running if name == "train_step" and "self" in each), None)
-        if found is None:
+        step_scope = next((scope for name, scope in running if name == "train_step" and "self" in scope), None)
+        if step_scope is None:
             return Counters()
-        trainer = found["self"]
+
+        trainer = step_scope["self"]
         if hasattr(trainer, "engine"):  # since 0.4
-            owner = trainer.engine
-            made = trainer.engine.num_completed_steps
-            owner.num_completed_steps = step
+            completed_steps = trainer.engine.num_completed_steps
+            trainer.engine.num_completed_steps = step
         else:
-            owner = trainer
-            made = trainer.step - 1
-            owner.step = step + 1
-        return Counters(is_of_loop=True, steps=step - made, lost="the state lacks TorchTitan's count of tokens")
+            completed_steps = trainer.step - 1
+            trainer.step = step + 1
+        return Counters(is_of_loop=True, steps=step - completed_steps, lost="the state lacks TorchTitan's token count")
 
     def install(self, engine: Engine, forwards: Forwards) -> None:
-        optimizers = "torchtitan.components.optim.optimizer", "torchtitan.components.optimizer.optimizer"  # 0.4, 0.3
-        self.after_import(engine, optimizers, lambda module: shield(engine, module, "init_optim_state"))
-        loaders = "torchdata.stateful_dataloader.stateful_dataloader"
-        when_imported(loaders, _count_batches_once, "a data loader of torchdata may skip batches at its second resume")
+        optimizer_modules = (
+            "torchtitan.components.optim.optimizer",  # 0.4
+            "torchtitan.components.optimizer.optimizer",  # 0.3
+        )
+        self.after_import(engine, optimizer_modules, lambda module: shield(engine, module, "init_optim_state"))
+        when_imported(
+            "torchdata.stateful_dataloader.stateful_dataloader",
+            _count_batches_once,
+            "torchdata's StatefulDataLoader may skip batches when it resumes a second time",
+        )
 
 
 def _count_batches_once(module: ModuleType) -> None:
@@ -54,8 +59,9 @@ def _with_saved_count(create: Callable[..., object]) -> Callable[..., object]:
         match next_iter_state:
             case {"_num_yielded": count}:
                 self._num_yielded = count
-            case {"_snapshot": {"_snapshot_step": step}, "_steps_since_snapshot": since}:  # with workers
-                self._snapshot["_snapshot_step"] -= self._num_yielded - (step + since)
-                self._num_yielded = step + since
+            case {"_snapshot": {"_snapshot_step": step}, "_steps_since_snapshot": steps_since}:  # with workers
+                count = step + steps_since
+                self._snapshot["_snapshot_step"] -= self._num_yielded - count
+                self._num_yielded = count
 
     return __init__

@@ -27,70 +27,99 @@ class Transformers(Framework):
 
     def has_finished(self, thing: Any) -> bool:
         callbacks = sys.modules.get("transformers.trainer_callback")
-        if callbacks is not None and issubclass(type(thing), callbacks.EarlyStoppingCallback):
-            return bool(thing.early_stopping_patience_counter >= thing.early_stopping_patience)
-        is_state = callbacks is not None and issubclass(type(thing), callbacks.TrainerState)
-        return is_state and bool(0 < thing.max_steps <= thing.global_step)
+        if callbacks is None:
+            return False
+        if issubclass(type(thing), callbacks.EarlyStoppingCallback):
+            return _has_stopped_early(thing)
+        if issubclass(type(thing), callbacks.TrainerState):
+            return bool(0 < thing.max_steps <= thing.global_step)
+        return False
 
     def move_to(self, step: int, running: Running) -> Counters:
-        loop = next((each for _, each in running if "update_step" in each and "batch_samples" in each), None)
-        if loop is None:
+        loop_scope = next((scope for _, scope in running if "update_step" in scope and "batch_samples" in scope), None)
+        if loop_scope is None:
             return Counters()
-        trainer = loop["self"]
-        name = next(name for name, each in running if each is loop)
+        trainer = loop_scope["self"]
+        function_name = next(name for name, scope in running if scope is loop_scope)
         state = trainer.state
-        size = trainer.args.gradient_accumulation_steps
-        length = loop["steps_in_epoch"]
-        epoch, made = divmod(step, -(-length // size))
+
+        batches_per_step = trainer.args.gradient_accumulation_steps
+        epoch_length = loop_scope["steps_in_epoch"]
+        steps_per_epoch = -(-epoch_length // batches_per_step)  # rounded up
+        epoch, step_in_epoch = divmod(step, steps_per_epoch)
+        batch_index = step_in_epoch * batches_per_step
+
         state.global_step = step
-        state.epoch = epoch + made * size / length
+        state.epoch = epoch + batch_index / epoch_length
         trainer._globalstep_last_logged = step - step % max(1, int(state.logging_steps))
-        values = {"epoch": epoch, "update_step": made, "step": made * size}
-        if (left := length - made * size) < size:  # the last step of an epoch may have fewer batches
-            del loop["batch_samples"][left:]
-            trainer.current_gradient_accumulation_steps = left
-        if left == 1:
+        values = {"epoch": epoch, "update_step": step_in_epoch, "step": batch_index}
+
+        remaining_batches = epoch_length - batch_index
+        if remaining_batches < batches_per_step:  # the last step of an epoch may have fewer batches
+            del loop_scope["batch_samples"][remaining_batches:]
+            trainer.current_gradient_accumulation_steps = remaining_batches
+        if remaining_batches == 1:
             values["do_sync_step"] = True
             trainer.model_wrapped.require_backward_grad_sync = True
             trainer.accelerator.gradient_state._set_sync_gradients(True)
-        variables = {f"{name}.{key}": value for key, value in values.items()} | {"_inner_training_loop.epoch": epoch}
-        lost = "the state lacks the Trainer's log history, its best metric and what its callbacks have counted"
-        return Counters(is_of_loop=True, variables=variables, epoch=epoch, batches=made * size, lost=lost)
+
+        variables = {f"{function_name}.{name}": value for name, value in values.items()}
+        variables["_inner_training_loop.epoch"] = epoch
+        lost = "the state lacks the Trainer's log history, its best metric and the counters of its callbacks"
+        return Counters(is_of_loop=True, variables=variables, epoch=epoch, batches=batch_index, lost=lost)
 
     def model_files(self, root: Module) -> Iterator[tuple[Module, dict[str, str]]]:
         """Yield the outermost models of Transformers, each with what ``from_pretrained`` needs beside the weights."""
-        kind = getattr(sys.modules.get("transformers.modeling_utils"), "PreTrainedModel", None)
-        if kind is None:
+        base_class = getattr(sys.modules.get("transformers.modeling_utils"), "PreTrainedModel", None)
+        if base_class is None:
             return
-        inside: set[int] = set()
+
+        visited: set[int] = set()
         for module in root.modules():
-            if isinstance(module, kind) and id(module) not in inside:
-                inside |= set(map(id, module.modules()))
-                shapes = [(each.shape, each.dtype) for each in module.parameters()]
-                if module not in _known or _known[module][0] != shapes:
-                    _known[module] = shapes, _files(module)
-                yield module, _known[module][1]
+            if not isinstance(module, base_class) or id(module) in visited:
+                continue
+            visited |= set(map(id, module.modules()))
+            shapes = [(parameter.shape, parameter.dtype) for parameter in module.parameters()]
+            cached_shapes, files = _known.get(module, (None, {}))
+            if cached_shapes != shapes:
+                files = _files(module)
+                _known[module] = shapes, files
+            yield module, files
+
+
+def _has_stopped_early(callback: Any) -> bool:
+    return bool(callback.early_stopping_patience_counter >= callback.early_stopping_patience)
 
 
 def _go_further() -> None:
     """Let a Trainer that had reached its ``max_steps`` go on if it has more now. One that has stopped early stays."""
-    frames = (each for each in stack(sys._getframe()) if module_of(each) == "transformers.trainer")
-    running = (scope_of(each).variables() for each in frames)
-    for trainer in [each["self"] for each in running if "self" in each][:1]:
-        waits = [each for each in trainer.callback_handler.callbacks if hasattr(each, "early_stopping_patience")]
-        is_early = any(each.early_stopping_patience_counter >= each.early_stopping_patience for each in waits)
-        if trainer.state.global_step < trainer.state.max_steps and not is_early:
-            trainer.control.should_training_stop = False
+    frames = (frame for frame in stack(sys._getframe()) if module_of(frame) == "transformers.trainer")
+    scopes = (scope_of(frame).variables() for frame in frames)
+    trainers = [scope["self"] for scope in scopes if "self" in scope]
+    if not trainers:
+        return
+
+    trainer = trainers[0]
+    callbacks = trainer.callback_handler.callbacks
+    early_stoppers = [callback for callback in callbacks if hasattr(callback, "early_stopping_patience")]
+    stopped_early = any(map(_has_stopped_early, early_stoppers))
+    if trainer.state.global_step < trainer.state.max_steps and not stopped_early:
+        trainer.control.should_training_stop = False
 
 
 def _files(model: Module) -> dict[str, str]:
     """``save_pretrained`` writes class and type into the model's configuration. Here only the text gets them."""
     config = json.loads(model.config.to_json_string())
-    shards = {id(gathered): shard for each in model.modules() for gathered, shard in framework_of(each).shards(each)}
-    floats = (shards.get(id(each), each).dtype for each in model.parameters() if each.is_floating_point())
+    shards = {}
+    for module in model.modules():
+        for gathered, shard in framework_of(module).shards(module):
+            shards[id(gathered)] = shard
+    float_parameters = (parameter for parameter in model.parameters() if parameter.is_floating_point())
+    dtypes = (shards.get(id(parameter), parameter).dtype for parameter in float_parameters)
     config["architectures"] = [framework_of(model).class_of(model).__name__]
-    config["dtype"] = str(next(floats, "float32")).removeprefix("torch.")
+    config["dtype"] = str(next(dtypes, "float32")).removeprefix("torch.")
+
     files = {"config.json": json.dumps(config, indent=2, sort_keys=True) + "\n"}
-    if (generation := getattr(model, "generation_config", None)) is not None:
-        files["generation_config.json"] = generation.to_json_string()
+    if (generation_config := getattr(model, "generation_config", None)) is not None:
+        files["generation_config.json"] = generation_config.to_json_string()
     return files

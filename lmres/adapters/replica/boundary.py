@@ -33,22 +33,22 @@ class LiveSnapshot:
 
     def beside_variables(self) -> frozenset[str]:
         """Return the names of the tensors that a newcomer does not need to follow the program's variables."""
-        items = dict(self._state.meta["extra_tensors"])
-        notes = {items[name] for name in (GRAPH, FIRST_GRAPH, FIRST_RNG)}
-        variables = set(items.values())
+        item_names = dict(self._state.meta["extra_tensors"])
+        required = {item_names[name] for name in (GRAPH, FIRST_GRAPH, FIRST_RNG)}
+        variables = set(item_names.values())
         return frozenset(
             item.name
             for item in (*self._state.shared, *self._state.own)
-            if item.name not in notes and (item.name not in variables or item.tensor.nbytes > VARIABLE_BYTES)
+            if item.name not in required and (item.name not in variables or item.tensor.nbytes > VARIABLE_BYTES)
         )
 
     def pieces(self, left_out: Collection[str]) -> list[list[torch.Tensor]]:
         """Return the bytes of the own part and of the shared part. They describe the tensors ``left_out``, but do not
         have their values."""
         shared = tuple(item for item in self._state.shared if item.name not in left_out)
-        own = tuple(item for item in self._state.own if item.name not in left_out)
-        sent = replace(self._state, shared=shared, own=own)
-        return list(map(list, in_pieces(sent, plan_layout(sent))))
+        rank_local = tuple(item for item in self._state.own if item.name not in left_out)
+        state = replace(self._state, shared=shared, own=rank_local)
+        return list(map(list, in_pieces(state, plan_layout(state))))
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,8 +67,10 @@ class StepBoundary:
 
     def route(self) -> Route:
         """Return the loops that lead here. The result is hashable, and JSON can hold it."""
-        running, ended = self._parts.engine.loops.route(self.frame)[0][:2] if self.arguments is None else ((), ())
-        return Route(tuple(running), tuple(ended))
+        if self.arguments is not None:
+            return Route((), ())
+        path, _ = self._parts.engine.loops.route(self.frame)
+        return Route(tuple(path.running), tuple(path.ended))
 
     def snapshot(self) -> LiveSnapshot:
         return LiveSnapshot(self._parts.checkpointer.snapshot((self.frame, self.arguments)))
@@ -96,6 +98,8 @@ class DonorState(NamedTuple):
     groups: tuple[tuple[str, bool], ...] = ()
 
     def as_restored(self) -> Restored:
-        own, shared = map(memory_of, self.parts)
-        size = len(own) + len(shared)
-        return Restored(step=self.step, origin=-1, source="replica", shared=shared, own=own, bytes=size, fetch_ms=0.0)
+        rank_local, shared = map(memory_of, self.parts)
+        size = len(rank_local) + len(shared)
+        return Restored(
+            step=self.step, origin=-1, source="replica", shared=shared, own=rank_local, bytes=size, fetch_ms=0.0
+        )

@@ -20,26 +20,39 @@ BucketOrders: TypeAlias = dict[int, list[list[int]] | None]
 
 def orders(modules: DdpModules) -> BucketOrders:
     """Return the orders that a newcomer must follow."""
-    found: BucketOrders = {}
+    orders_by_group: BucketOrders = {}
     for group, ddp in modules.items():
         order = reducers.bucket_order(ddp)
-        found[group] = [] if order is None and reducers.coming_bucket_order(ddp) is not None else order
-    return found
+        if order is None and reducers.coming_bucket_order(ddp) is not None:
+            order = []
+        orders_by_group[group] = order
+    return orders_by_group
 
 
 def are_ordered(modules: DdpModules, *, or_will_be: bool) -> bool:
     """Return whether a newcomer could follow all modules. ``or_will_be``: it may order the buckets with the others."""
-    unordered = [ddp for ddp in modules.values() if not ddp._has_rebuilt_buckets]
-    return not any(ddp.static_graph or not (ddp.find_unused_parameters or or_will_be) for ddp in unordered)
+    for ddp in modules.values():
+        if ddp._has_rebuilt_buckets:
+            continue
+        if ddp.static_graph:
+            return False
+        will_rebuild = not ddp.find_unused_parameters
+        if will_rebuild and not or_will_be:
+            return False
+    return True
 
 
 def create_hidden(roots: Iterable[torch.nn.Module]) -> None:
     """Create the modules that ``replicate()`` would create in the first forward, with collectives."""
-    if (composable := sys.modules.get("torch.distributed._composable.replicate")) is None:
+    composable = sys.modules.get("torch.distributed._composable.replicate")
+    if composable is None:
         return
-    for module in (each for root in roots for each in root.modules()):
-        if isinstance(module, composable.DDP) and not (state := composable.replicate.state(module)).has_initialized:
-            state.lazy_init()
+    for root in roots:
+        for module in root.modules():
+            if isinstance(module, composable.DDP):
+                state = composable.replicate.state(module)
+                if not state.has_initialized:
+                    state.lazy_init()
 
 
 def put_orders(modules: DdpModules, found: BucketOrders) -> None:

@@ -30,9 +30,9 @@ class TimedPlayer(Player):
     _spent_s = 0.0
 
     def at_boundary(self, step: int, roots: list[Any], arguments: tuple[object, object]) -> None:
-        began_s = time.perf_counter()
+        start_s = time.perf_counter()
         super().at_boundary(step, roots, arguments)
-        self._spent_s += time.perf_counter() - began_s + self.take_device_s()
+        self._spent_s += time.perf_counter() - start_s + self.take_device_s()
 
     def take_spent_s(self) -> float:
         """Return the time of the replays since the last call."""

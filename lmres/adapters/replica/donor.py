@@ -19,7 +19,7 @@ from lmres.adapters.snapshots.contents import ProgramContents
 from lmres.adapters.variables import compare, nodes
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.nodes import Graph, GraphNode, Kind, is_node, same
-from lmres.adapters.variables.tensors import Described, ValueSource
+from lmres.adapters.variables.tensors import SOURCE_FIELD, WHERE_FIELD, Described, ValueSource
 from lmres.adapters.variables.walk import Walk
 
 NEAR_BATCHES = 32
@@ -30,9 +30,13 @@ class TakenBatches:
     """What the loops of this process have taken, when it has just reached its last head."""
 
     def __init__(self, present: Walk, passes: Passes) -> None:
-        made = zip(present.objects, present.graph, strict=True)
-        self._tensors = {id(each): each for each, node in made if is_made_data(node)}
-        self._batches = {id(each): (each, list(mine.batches)) for each in passes if (mine := pass_of(each)) is not None}
+        pairs = zip(present.objects, present.graph, strict=True)
+        self._tensors = {id(obj): obj for obj, node in pairs if is_made_data(node)}
+        self._batches: dict[int, tuple[object, list[Any]]] = {}
+        for iterator in passes:
+            loader_pass = pass_of(iterator)
+            if loader_pass is not None:
+                self._batches[id(iterator)] = iterator, list(loader_pass.batches)
         self.beginnings: dict[int, tuple[bytes, ...]] = {}
         """For each iterator, how the donor had begun the pass to which it was moved."""
 
@@ -40,7 +44,8 @@ class TakenBatches:
         return id(tensor) in self._tensors
 
     def batches(self, iterator: object) -> list[Any]:
-        return self._batches.get(id(iterator), (None, []))[1]
+        _, batches = self._batches.get(id(iterator), (None, []))
+        return batches
 
 
 class _Follower(Mover):
@@ -52,22 +57,25 @@ class _Follower(Mover):
         self._steps = steps
 
     def move(self, iterator: Any, loader: Any, place: PassPlace, state: Any = None) -> None:
-        mine = pass_of(iterator)
-        held = self._taken.batches(iterator)
-        beginning = place.made, place.first, place.sampler
-        assert mine is not None
-        ahead = place.delivered - mine.delivered
-        is_same_pass = self._taken.beginnings.get(id(iterator)) == beginning
-        self._taken.beginnings[id(iterator)] = beginning
+        live_pass = pass_of(iterator)
+        current_batches = self._taken.batches(iterator)
+        pass_start = place.made, place.first, place.sampler
+        assert live_pass is not None
+        ahead = place.delivered - live_pass.delivered
+        is_same_pass = self._taken.beginnings.get(id(iterator)) == pass_start
+        self._taken.beginnings[id(iterator)] = pass_start
+
+        min_ahead = max(0, self._steps)
         if is_stream(iterator):  # one that has begun again has fewer batches than steps
-            reads_on = ahead >= max(0, self._steps) or (is_same_pass and ahead == 0)
+            can_read_forward = ahead >= min_ahead or (is_same_pass and ahead == 0)
         else:
-            reads_on = is_same_pass and mine.length == place.length and max(0, self._steps) <= ahead <= NEAR_BATCHES
-        mine.batches.clear()
-        if reads_on and not mine.is_over:
-            self._fetch(iterator, ahead, held)
+            can_read_forward = is_same_pass and live_pass.length == place.length and min_ahead <= ahead <= NEAR_BATCHES
+
+        live_pass.batches.clear()
+        if can_read_forward and not live_pass.is_over:
+            self._fetch(iterator, ahead, current_batches)
         else:
-            mine.batches.extend(held)
+            live_pass.batches.extend(current_batches)
             super().move(iterator, loader, place, state)
 
 
@@ -82,31 +90,43 @@ class UnchangedPlaces:
 
     def add(self, captured: Captured) -> dict[int, set[object]]:
         """Look at one more state. Return the unchanged places of each of its nodes."""
-        graph = captured.graph
-        first = captured.first
-        scopes = compare.pairs(graph, first)
+        unchanged = self._find_unchanged(captured.graph, captured.first)
+        self._steps.add(captured.step)
+        if self._found is not None:
+            unchanged = {key: entry for key, entry in unchanged.items() if key in self._found}
+        self._found = unchanged
+
+        names_by_node: dict[int, set[object]] = {}
+        for (_, name), (index, value) in unchanged.items():
+            may_be_counter = type(value) in (int, bool)
+            if len(self._steps) > 1 or not may_be_counter:
+                names_by_node.setdefault(index, set()).add(name)
+        return names_by_node
+
+    def _find_unchanged(self, graph: Graph, baseline: Graph) -> dict[tuple[str, object], tuple[int, object]]:
+        """Return the variables that equal the baseline, as ``(owner's path, name): (owner's index, value)``."""
+        matches = compare.pairs(graph, baseline)
         indices = {id(node): index for index, node in enumerate(graph)}
-        found = {}
+        unchanged: dict[tuple[str, object], tuple[int, object]] = {}
         for path, node in nodes.below(graph, [0]):
             index = indices[id(node)]
             if node.kind is Kind.SCOPE:
-                was = scopes.get(index)
+                baseline_index = matches.get(index)
             elif node.kind is Kind.OBJECT:
-                was = node.first
+                baseline_index = node.first
             else:
-                was = None
-            before = first[was].parts() if was is not None and index else {}
-            for place, part in node.parts().items() if before else ():
-                is_named = type(place) is not int and place not in self.of_loops
-                if is_named and is_as_before(graph, part, first, before.get(place, MISSING)):
-                    found[path, place] = index, part
-        self._steps.add(captured.step)
-        self._found = {key: each for key, each in found.items() if self._found is None or key in self._found}
-        places: dict[int, set[object]] = {}
-        for (_, place), (index, part) in self._found.items():
-            if len(self._steps) > 1 or type(part) not in (int, bool):
-                places.setdefault(index, set()).add(place)
-        return places
+                continue
+            if baseline_index is None or index == 0:  # node 0 is the root
+                continue
+
+            baseline_values = baseline[baseline_index].parts()
+            if not baseline_values:
+                continue
+            for name, value in node.parts().items():
+                is_candidate = type(name) is not int and name not in self.of_loops
+                if is_candidate and is_as_before(graph, value, baseline, baseline_values.get(name, MISSING)):
+                    unchanged[path, name] = index, value
+        return unchanged
 
 
 def is_as_before(graph: Graph, part: Any, first: Graph, was: Any) -> bool:
@@ -115,13 +135,14 @@ def is_as_before(graph: Graph, part: Any, first: Graph, was: Any) -> bool:
         return False
     if not is_node(part):
         return True
+
     node = graph[part[0]]
-    old = first[was[0]]
+    baseline_node = first[was[0]]
     if node.kind in (Kind.TENSOR, Kind.ARRAY):
         return Described(*node.data).holds == ValueSource.CONSTANT
-    parts = [*node.values, *node.items]
-    is_plain = node.kind in (Kind.OBJECT, Kind.TUPLE, Kind.VALUE) and not any(map(is_node, parts))
-    return is_plain and same(parts, [*old.values, *old.items])
+    children = [*node.values, *node.items]
+    is_plain = node.kind in (Kind.OBJECT, Kind.TUPLE, Kind.VALUE) and not any(map(is_node, children))
+    return is_plain and same(children, [*baseline_node.values, *baseline_node.items])
 
 
 class DonorRules(OtherRank):
@@ -146,20 +167,23 @@ class DonorRules(OtherRank):
         unchanged: Mapping[int, Collection[object]] | None = None,
         lacking: Collection[str] = (),
     ) -> None:
+        mover = None
         if taken is not None:
             mover = _Follower(contents.passes, captured.graph, taken, steps)
-        else:
-            mover = None
         super().__init__(captured, contents, mover)
         self._taken = taken or ()
         self._unchanged = unchanged or {}
         self._lacking = lacking
 
     def own_nodes(self, twins: Mapping[int, int], present: Walk) -> set[int]:
-        names = {name for name, item in self._captured.items.items() if item in self._lacking}
-        tensors = ((at, node) for at, node in enumerate(self._captured.graph) if node.kind in (Kind.TENSOR, Kind.ARRAY))
-        lacking = {at for at, node in tensors if node.data[0] == ValueSource.STORED and node.data[1][0] in names}
-        return lacking | super().own_nodes(twins, present)
+        omitted_names = {name for name, item in self._captured.items.items() if item in self._lacking}
+        omitted_nodes = set()
+        for index, node in enumerate(self._captured.graph):
+            if node.kind in (Kind.TENSOR, Kind.ARRAY) and node.data[SOURCE_FIELD] == ValueSource.STORED:
+                stored_name = node.data[WHERE_FIELD][0]
+                if stored_name in omitted_names:
+                    omitted_nodes.add(index)
+        return omitted_nodes | super().own_nodes(twins, present)
 
     def _is_taken(self, tensor: object) -> bool:
         return tensor in self._taken
@@ -180,7 +204,13 @@ class OwnSlotRules(OtherRank):
 
     def own_nodes(self, twins: Mapping[int, int], present: Walk) -> set[int]:
         graph = self._captured.graph
-        logs = {at for at in twins if graph[at].kind is Kind.FILE and "r" not in graph[at].data[1]}
-        return logs | {
-            at for at, twin in twins.items() if is_made_data(graph[at]) and present.objects[twin] in self.taken
-        }
+        indices = set()
+        for index, live_index in twins.items():
+            node = graph[index]
+            if node.kind is Kind.FILE:
+                _path, mode, *_ = node.data
+                if "r" not in mode:  # a log file
+                    indices.add(index)
+            if is_made_data(node) and present.objects[live_index] in self.taken:
+                indices.add(index)
+        return indices

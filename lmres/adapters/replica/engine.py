@@ -71,18 +71,20 @@ class ReplicaEngine:
         self._session = session
         self._counter = counter
         self.report = Reporter(session)
+
         vault: WorkerVault = NoVault()
         settings = _WITHOUT_VAULT
         self.stored = None
         try:
             if encoded is not None:
-                given = ResumeSettings.decode(encoded)
-                vault, self.stored = open_vault(given, rank, self.report)
-                settings = replace(given, exact_only=False, steps_made=0)  # none trains an absent replica's batches
+                decoded = ResumeSettings.decode(encoded)
+                vault, self.stored = open_vault(decoded, rank, self.report)
+                settings = replace(decoded, exact_only=False, steps_made=0)  # none trains an absent replica's batches
         except StateError as error:  # the next plan uses an older state
             end_worker(session, "lmres.errors.StateError", str(error))
         except LmresError as error:
             self.report.off(str(error))
+
         counter.follow(0)
         self._settings = replace(settings, adapter=adapter)
         # A state is given at the head of the loop, also if the program could start its loop at a step by itself.
@@ -93,10 +95,11 @@ class ReplicaEngine:
         session.protect_with(self._parts)
         self._parts.end.has_vault = not isinstance(vault, NoVault)
         self._parts.proof.judge_alone()
-        self._engine = engine = self._parts.engine
-        self.ours = engine.ours
-        self.roots = engine.objects.roots
-        self.optimizers = engine.objects.optimizers
+
+        self._engine = self._parts.engine
+        self.ours = self._engine.ours
+        self.roots = self._engine.objects.roots
+        self.optimizers = self._engine.objects.optimizers
         self._variables: OwnVariables | None = None
 
     def _fail(self, error: Exception) -> None:
@@ -106,12 +109,12 @@ class ReplicaEngine:
         engine = self._engine
         if step == 1 and not engine.resume_step:  # no replica had a state: the agent reports the lost steps
             has_loaded = self._parts.saves.before_load is not None
+            optimizer_step = None
             with engine.ours:
                 if has_loaded:
-                    made = step_of_optimizers(engine.objects, engine.objects.roots)
-                else:
-                    made = None
-            self.report.began((made or 1) - 1, loaded=has_loaded and made != 1)
+                    optimizer_step = step_of_optimizers(engine.objects, engine.objects.roots)
+            start_step = optimizer_step - 1 if optimizer_step else 0
+            self.report.began(start_step, loaded=has_loaded and optimizer_step != 1)
         self._counter.reached(step)
 
     @property
@@ -145,8 +148,13 @@ class ReplicaEngine:
 
     def call_site(self) -> str:
         """Return the calls from the program's own code to here, without those of lmres."""
-        stack = [each for each in traceback.walk_stack(None) if not module_of(each[0]).startswith("lmres.")]
-        while stack and not is_program(stack[-1][0].f_code.co_filename):
+        stack = [
+            (frame, line) for frame, line in traceback.walk_stack(None) if not module_of(frame).startswith("lmres.")
+        ]
+        while stack:
+            outermost_frame, _ = stack[-1]
+            if is_program(outermost_frame.f_code.co_filename):
+                break
             stack.pop()
         return " > ".join(f"{frame.f_code.co_name}:{line}" for frame, line in reversed(stack))
 
@@ -215,27 +223,33 @@ class ReplicaEngine:
     def begin_together(self, donors: Donors, received: DonorState | None) -> None:
         """Continue from the state that another replica has stored, or else from the one here, if there is one."""
         stored = self.stored
-        parts = self._parts
+        attachment = self._parts
         state = received.as_restored() if received is not None else stored
+
         if received is not None and Captured(received.as_restored()).has_graph:
             self.catch_up(donors, received)
         elif state is not None:  # as after a restart
             self._engine.aim_at(state.step)
             resume = "auto" if Captured(state).route.running else self._settings.resume
-            parts.resumer = Resumer(
-                *(self._engine, parts.contents, parts.saves, parts.proof, parts.hashes),
+            attachment.resumer = Resumer(
+                self._engine,
+                attachment.contents,
+                attachment.saves,
+                attachment.proof,
+                attachment.hashes,
                 replace(self._settings, resume=resume, distrusts_log=True),
                 state,
                 self.report,
-                on_arrival=parts.checkpointer.reserve_like,
+                on_arrival=attachment.checkpointer.reserve_like,
                 fail=self._fail,
             )
-            self._engine.lead_with(parts.resumer)
+            self._engine.lead_with(attachment.resumer)
         self.stored = None
 
     def catch_up(self, donors: Donors, received: DonorState | None = None) -> None:
         """Bring the program to the step of replicas that have begun without it, or to that of ``received``."""
-        stored, self.stored = self.stored, None
+        stored = self.stored
+        self.stored = None
         self._parts.resumer = Newcomer(self._parts, donors, self.report, stored, received, self._fail, self._variables)
         self._engine.lead_with(self._parts.resumer)
 

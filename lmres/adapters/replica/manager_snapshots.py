@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 from types import SimpleNamespace
+from typing import NamedTuple
 
 import torch
 from torch.utils._pytree import tree_leaves
@@ -37,6 +38,15 @@ from lmres.gemini.protocol.messages import Seal
 _NAME = "manager"
 
 
+class _LoadStats(NamedTuple):
+    """What to report to the agent about a loaded snapshot."""
+
+    step: int = 0
+    source: str = ""
+    size: int = 0
+    duration_ms: float = 0.0
+
+
 class ManagerSnapshots:
     """Takes and restores the snapshots of a ``Manager``, whose program returns its ``state``. If the vault fails,
     that is reported, and training continues. ``max_of_ranks`` returns the maximum over the ranks of this replica."""
@@ -61,7 +71,7 @@ class ManagerSnapshots:
         self._step = 0
         self._measured = 0
         self._sealed = 0
-        self._loaded = (0, "", 0, 0.0)
+        self._loaded = _LoadStats()
         self._is_due = True
 
     def load(self, step: int, put: Callable[[object], None]) -> bool:
@@ -69,10 +79,11 @@ class ManagerSnapshots:
         if the state is damaged: the next plan uses an older one."""
         self._step = step
         try:
-            self._vault, stored = open_vault(self._settings, int(self._session.environment["RANK"]), self._report)
+            rank = int(self._session.environment["RANK"])
+            self._vault, stored = open_vault(self._settings, rank, self._report)
             if stored is None or stored.step <= step:
                 return False
-            began_s = time.perf_counter()
+            start_s = time.perf_counter()
             self._report.loaded(stored.bytes)
             state = _decode(read(stored.own, stored.shared), self._state())
         except (StateError, CaptureError) as error:
@@ -80,41 +91,50 @@ class ManagerSnapshots:
         except LmresError as error:
             self._report.off(str(error))
             return False
+
         put(state)
-        self._loaded = stored.step, stored.source, stored.bytes, (time.perf_counter() - began_s) * 1000
+        duration_ms = (time.perf_counter() - start_s) * 1000
+        self._loaded = _LoadStats(stored.step, stored.source, stored.bytes, duration_ms)
         return True
 
     def begin(self, step: int, *, is_late: bool) -> None:
         """Report the step at which this replica takes part. ``is_late``: its state is from one that trained."""
         self.counter.follow(step)
-        is_own = step == self._step and not is_late  # the state is what the program has begun with
-        self._step = self._measured = step
+        has_initial_state = step == self._step and not is_late  # the state is what the program has begun with
+        self._step = step
+        self._measured = step
         if not isinstance(self._vault, NoVault):
             self._meter = Meter(self._vault, int(self._session.environment["LOCAL_WORLD_SIZE"]))
-        if is_own:
+
+        if has_initial_state:
             self._report.began(step, loaded=step > 0)
-        elif step == self._loaded[0]:
+        elif step == self._loaded.step:
             self._report.restored(*self._loaded)
 
     def at_boundary(self, step: int) -> None:
         """Capture the state if that is due, and pause if the agent asks. All ranks of the replica must call this."""
         if step <= self._step:
             return
-        self._step, pace, meter, state = step, self._pace, self._meter, functools.cache(self._state)
+        self._step = step
+        pace = self._pace
+        meter = self._meter
+        get_state = functools.cache(self._state)
+
         pace.follow(self._vault.agreed.interval)
         self._retry.resume_if_due()
         is_due = meter is not None and not self._retry.is_suspended and (self._is_due or pace.is_due(step))
         if any(self._max_of_ranks(is_due)):  # the program's ``state_dict`` may run collectives
-            state()
+            get_state()
         if meter is None:
             return
+
         try:
             if is_due:
-                self._capture(step, meter, state)
+                self._capture(step, meter, get_state)
             elif pace.is_late(steps=step - self._measured, since_s=meter.since_s):
                 self._send_pace()
             if self._pause.is_asked(step):
-                capture = functools.partial(self._capture, step, meter, state)
+                capture = functools.partial(self._capture, step, meter, get_state)
                 self._pause.pause(step, lambda: self._vault.poll_forced(step, capture, waits_for_copies=True))
         except VaultAway:  # the agent starts the next vault
             self._copier.forget_soon()
@@ -133,43 +153,49 @@ class ManagerSnapshots:
 
     def _capture(self, step: int, meter: Meter, state: Callable[[], object]) -> bool:
         """Copy the state into the vault, or ask for the memory. Return whether the vault has the state."""
-        began_s = time.perf_counter()
+        start_s = time.perf_counter()
         vault = self._vault
         grant = vault.poll_grant(step)
         if grant is None and self._reserved:
             return False
-        snapshot = collect(TrainingState(states={_NAME: SimpleNamespace(state_dict=state, load_state_dict=self.load)}))
+
+        stateful = SimpleNamespace(state_dict=state, load_state_dict=self.load)
+        snapshot = collect(TrainingState(states={_NAME: stateful}))
         shared = Item(name="step", tensor=torch.tensor([step], device="cpu"))  # the vault needs a shared part
         snapshot = replace(snapshot, shared=(shared,))
         layout = plan_layout(snapshot)
         if layout.own_bytes > self._reserved:
-            self._reserved = layout.own_bytes + layout.own_bytes // 64 + RESERVE_EXTRA_BYTES
+            headroom = layout.own_bytes // 64 + RESERVE_EXTRA_BYTES
+            self._reserved = layout.own_bytes + headroom
             self._is_due = True
             vault.reserve(shared_bytes=layout.shared_bytes, own_bytes=self._reserved)
             return False
+
         assert grant is not None  # without one, no memory was requested yet
         self._copier.keep(vault.memories)
         self._copier.start(snapshot, layout, shared=grant.shared, own=grant.own).finish()
-        took_ms = (time.perf_counter() - began_s) * 1000
+        blocking_ms = (time.perf_counter() - start_s) * 1000
         seal = Seal(
             step=step,
             shared_length=layout.shared_bytes,
             own_length=layout.own_bytes,
             layout=f"manager {vault.rank}",  # no other rank may vouch for this state
             topology=self._settings.topology,
-            blocking_ms=took_ms,
+            blocking_ms=blocking_ms,
         )
         vault.seal(grant, seal)
         self._retry.succeeded()
-        self._report.captured(step, layout.own_bytes, took_ms)
-        meter.capture_s += took_ms / 1000
+        self._report.captured(step, layout.own_bytes, blocking_ms)
+
+        meter.capture_s += blocking_ms / 1000
         span = meter.cut(steps=max(1, step - self._measured), steps_s=0.0)
         if not self._sealed:
             self._report.armed("manager", ["state_dict"], "")
         elif not self._is_due:
             self._pace.passed(span)
             self._send_pace()
-        self._sealed = self._measured = step
+        self._sealed = step
+        self._measured = step
         self._is_due = False
         return True
 
@@ -180,25 +206,27 @@ class ManagerSnapshots:
 def leave_state_to_manager(session: WorkerSession) -> None:
     """End the protection by this worker's engine: it would bring the program back to a step that is over."""
     if session.attachment is not None:
-        session.attachment.engine.give_up("the program uses lmres.quorum, so its state is kept by the other replicas")
+        session.attachment.engine.give_up("the program uses lmres.quorum, so it recovers from the other replicas")
 
 
 def _decode(loaded: LoadedSnapshot, present: object) -> object:
     """Return the state in a snapshot. A shard gets the mesh of one in the ``present`` state. Raises StateError."""
-    shards = [each for each in tree_leaves(present) if spec_of(each) is not None]
-    alike = {repr(without_replica(spec_of(each))): each for each in shards}
+    shards = [leaf for leaf in tree_leaves(present) if spec_of(leaf) is not None]
+    shards_by_spec = {repr(without_replica(spec_of(leaf))): leaf for leaf in shards}
 
-    def get(item: str, into: object) -> torch.Tensor:
+    def load_tensor(item: str, into: object) -> torch.Tensor:
         tensor = loaded.tensors[item].clone()
         spec = loaded.meta["changing_items"].get(item, {}).get("shard")
         if spec is None:
             return tensor
-        like = alike.get(repr(without_replica(spec)))
-        if like is None:
-            raise StateError(f"the stored state has the shard {item!r} ({spec}), but this program has none like it")
-        return type(like).from_local(tensor, like.device_mesh, like.placements, shape=like.shape, stride=like.stride())
+        template = shards_by_spec.get(repr(without_replica(spec)))
+        if template is None:
+            raise StateError(f"the saved state has the shard {item!r} ({spec}), but this program has no matching shard")
+        return type(template).from_local(
+            tensor, template.device_mesh, template.placements, shape=template.shape, stride=template.stride()
+        )
 
-    parts = dict(loaded.meta["states"])
-    if _NAME not in parts:
-        raise StateError("the stored state is not from a program with lmres.quorum.Manager: use another --rdzv-id")
-    return values.decode(parts[_NAME], get)
+    states = dict(loaded.meta["states"])
+    if _NAME not in states:
+        raise StateError("the saved state is not from a program with lmres.quorum.Manager: use another --rdzv-id")
+    return values.decode(states[_NAME], load_tensor)

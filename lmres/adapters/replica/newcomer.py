@@ -108,31 +108,45 @@ class Newcomer:
         self._stored = stored
         self._answer = received
         self._is_together = received is not None
-        own = Captured(stored) if stored is not None else None
-        self._own = own if own is not None and own.has_graph else None
+        self._own: Captured | None = None
+        if stored is not None:
+            local_snapshot = Captured(stored)
+            if local_snapshot.has_graph:
+                self._own = local_snapshot
         self._has_joined = self._is_together
+
         # The others publish their route after their first step, which may need this replica.
-        if not self._has_joined and (route := donors.route()) is not None:
-            self._route = Route.read(route)
+        published_path = None if self._has_joined else donors.route()
+        if published_path is not None:
+            self._route = Route.read(published_path)
         else:
             self._join()
             state = self._answer.as_restored() if self._answer is not None else stored
             assert state is not None
             self._route = Captured(state).route
+
         self._fresh: Any = None
         self._early: ProgramWriter | None = None
         self._of_own: tuple[ProgramWriter, OwnSlotRules] | None = None
         self._unchanged = UnchangedPlaces()
         self._sandbox = Sandbox(engine, functools.partial(places.is_of_loop, engine))
         clearing.spare(engine, lambda: self._sandbox.is_in_set_up)
-        engine.aim_at(received.step if received is not None else stored.step if stored is not None else 1)
+
+        if received is not None:
+            engine.aim_at(received.step)
+        elif stored is not None:
+            engine.aim_at(stored.step)
+        else:
+            engine.aim_at(1)  # a placeholder until the donor's step is known
         if self._own is not None:
             notes = self._own.notes
-            now = dividing_time()
-            engine.recall(notes.learned, [*notes.lost_times, (now, now)])  # none is lost
+            now_s = dividing_time()
+            engine.recall(notes.learned, [*notes.lost_times, (now_s, now_s)])  # none is lost
             attachment.contents.seed_as_at_first(self._own.initial_rng)
-        self._seeker = Seeker(self._route, self, self._sandbox, is_loose=False) if self._route.running else None
-        if self._seeker is not None:
+
+        self._seeker: Seeker | None = None
+        if self._route.running:
+            self._seeker = Seeker(self._route, self, self._sandbox, is_loose=False)
             self._seeker.start()
 
     def _join(self) -> None:
@@ -161,13 +175,13 @@ class Newcomer:
             raise
         except Exception as error:
             pass_on(error)
-            log.debug("the resume at the step of the others has failed", exc_info=True)
-            self._fail(f"could not take the state of the others: {describe(error)}")
+            log.debug("failed to heal this replica from the running replicas", exc_info=True)
+            self._fail(f"failed to load the training state from the running replicas: {describe(error)}")
 
     def _fail(self, what: str) -> NoReturn:
         self.stop()
         self._parts.engine.lead_with(None)
-        error = ResumeError(f"the new replica {what}")
+        error = ResumeError(f"the joining replica {what}")
         self._on_failure(error)
         raise error
 
@@ -186,8 +200,8 @@ class Newcomer:
             self._early.leave_out(frame, loop, number, is_deep=False)
 
     def at_head(self, frame: FrameType, loop: SourceLoop, *, is_last: bool) -> None:
-        names = ast.walk(loop.target) if loop.target is not None else ()
-        self._unchanged.of_loops.update(each.id for each in names if isinstance(each, ast.Name))
+        if loop.target is not None:
+            self._unchanged.of_loops.update(node.id for node in ast.walk(loop.target) if isinstance(node, ast.Name))
         with self._failing():
             assert self._early is not None
             if is_last:
@@ -196,7 +210,7 @@ class Newcomer:
                 self._early.write_early(frame, is_deep=False)
 
     def is_lost(self, site: Site) -> None:
-        self._fail(f"has left its loop {site} before it was at the step of the others")
+        self._fail(f"left its loop {site} before reaching the step of the running replicas")
 
     # -- called by the engine ------------------------------------------------------------------------------------------
 
@@ -213,30 +227,33 @@ class Newcomer:
                 self._arrive(frame, arguments, None)
 
     def stepped_in_loop(self) -> None:
-        self._fail("has made a step before it was in the loop of the others")
+        self._fail("ran an optimizer step before reaching the training loop that the other replicas are in")
 
     def ended(self) -> None:
-        why = "the program of the new replica has ended before it was in the loop of the others"
-        self._on_failure(ResumeError(why))
+        message = "the joining replica exited before reaching the training loop that the other replicas are in"
+        self._on_failure(ResumeError(message))
 
     # -- writing the states --------------------------------------------------------------------------------------------
 
     def _end_set_up(self, frame: FrameType) -> None:
         engine = self._parts.engine
         contents = self._parts.contents
-        own = self._own
+        local = self._own
         engine.end_set_up()
         self._fresh = contents.begin(frame)
         if self._variables is not None:
             self._variables.read()
+
         self._join()
         captured = self._read()
         self._early = self._writer(captured, DonorRules(captured, contents, None, lacking=self._lacking))
-        if own is not None and own.step <= captured.step and own.route.running == captured.route.running:
-            rules = OwnSlotRules(own, contents)
-            self._of_own = self._writer(own, rules), rules
+
+        if local is not None and local.step <= captured.step and local.route.running == captured.route.running:
+            rules = OwnSlotRules(local, contents)
+            writer = self._writer(local, rules)
+            self._of_own = writer, rules
             with self._sandbox.at_ends():
-                places.complete(engine, self._of_own[0].renames, own.notes.set_up.files, contents.set_up.files)
+                places.complete(engine, writer.renames, local.notes.set_up.files, contents.set_up.files)
             self._unchanged.add(captured)
 
     @property
@@ -256,15 +273,16 @@ class Newcomer:
         return captured
 
     def _writer(self, captured: Captured, rules: OtherRank) -> ProgramWriter:
-        parts = self._parts
+        attachment = self._parts
+        before_load = None
         if isinstance(rules, OwnSlotRules):
-            before_load = self._parts.saves.before_load
-        else:
-            before_load = None
-        then = captured.notes.set_up
-        now = parts.contents.set_up
-        changes = Changes(then=then, now=now, before_load=before_load, is_new_job=False)
-        return ProgramWriter(parts.engine, captured, parts.contents, self._fresh, changes, parts.proof, rules)
+            before_load = attachment.saves.before_load
+        saved_setup = captured.notes.set_up
+        live_setup = attachment.contents.set_up
+        changes = Changes(then=saved_setup, now=live_setup, before_load=before_load, is_new_job=False)
+        return ProgramWriter(
+            attachment.engine, captured, attachment.contents, self._fresh, changes, attachment.proof, rules
+        )
 
     def _arrive(self, frame: FrameType, arguments: Arguments | None, loop: SourceLoop | None) -> None:
         contents = self._parts.contents
@@ -276,36 +294,49 @@ class Newcomer:
         self._early.release()
         self._early = None
         self._donors.end_set_up()
-        taken = TakenBatches(contents.walk(scopes(frame) | contents.beside() | {ARGUMENTS: arguments}), contents.passes)
-        step = 0
-        own_step = 0
-        if self._of_own is not None and self._own is not None:  # the state of this slot fits
-            self._of_own[1].taken = taken if self._answer is not None else ()
-            self._write(self._own, self._of_own[1], self._of_own[0], boundary, loop, is_complete=True)
-            step = self._own.step
-            own_step = step
+
+        batches = TakenBatches(
+            contents.walk(scopes(frame) | contents.beside() | {ARGUMENTS: arguments}), contents.passes
+        )
+        local_step = self._restore_local_snapshot(batches, boundary, loop)
         self._of_own = None
         if self._answer is None:  # no replica trains, and the state of this slot is the newest
             assert self._own is not None and self._stored is not None
             self._take_part(self._own, self._stored, time.perf_counter(), is_at_forward=arguments is not None)
             return
-        if own_step and not self._answer.is_complete:  # the restore has taken time
+
+        if local_step and not self._answer.is_complete:  # the restore has taken time
             self._answer = self._donors.next(None)
+        step = local_step
         while True:
-            began_s = time.perf_counter()
-            answer = self._answer
+            start_s = time.perf_counter()
+            donor_state = self._answer
             captured = self._read()
-            unchanged = self._unchanged.add(captured) if own_step else {}
-            ahead = captured.step - step
-            rules = DonorRules(captured, contents, taken, steps=ahead, unchanged=unchanged, lacking=self._lacking)
-            self._write(captured, rules, self._writer(captured, rules), boundary, loop, is_complete=answer.is_complete)
-            if answer.is_complete:
+            unchanged = self._unchanged.add(captured) if local_step else {}
+            steps_ahead = captured.step - step
+            rules = DonorRules(
+                captured, contents, batches, steps=steps_ahead, unchanged=unchanged, lacking=self._lacking
+            )
+            self._write(
+                captured, rules, self._writer(captured, rules), boundary, loop, is_complete=donor_state.is_complete
+            )
+            if donor_state.is_complete:
                 break
             step = captured.step
-            self._answer = self._donors.next(time.perf_counter() - began_s)
+            self._answer = self._donors.next(time.perf_counter() - start_s)
+
         if self._variables is not None:
-            self._variables.put_back(frame, captured, own_step)
-        self._take_part(captured, answer.as_restored(), began_s, is_at_forward=arguments is not None)
+            self._variables.put_back(frame, captured, local_step)
+        self._take_part(captured, donor_state.as_restored(), start_s, is_at_forward=arguments is not None)
+
+    def _restore_local_snapshot(self, batches: TakenBatches, boundary: StepBoundary, loop: SourceLoop | None) -> int:
+        """Restore this slot's snapshot if it is usable. Return its step, or 0 if nothing was restored."""
+        if self._of_own is None or self._own is None:
+            return 0
+        writer, rules = self._of_own
+        rules.taken = batches if self._answer is not None else ()
+        self._write(self._own, rules, writer, boundary, loop, is_complete=True)
+        return self._own.step
 
     def _write(
         self,
@@ -322,67 +353,83 @@ class Newcomer:
         engine = self._parts.engine
         contents = self._parts.contents
         objects = self._parts.engine.objects
-        is_own = isinstance(rules, OwnSlotRules)
+        is_local = isinstance(rules, OwnSlotRules)
         differences = self._parts.proof.findings.differences
-        is_last = is_complete and (not is_own or self._answer is None)
-        own_rng = [] if is_own else rules.own_generators()
+        is_last = is_complete and (not is_local or self._answer is None)
+        rng_restorers = [] if is_local else rules.own_generators()
+
         if loop is not None and (problem := writer.take_items(frame, loop)):
             differences.append(problem)
         written = writer.write(frame, arguments, moves=True)
         if self._uneven and writer.mover.stretch != 1:
             raise ResumeError(self._uneven)
-        found = restore.counterparts(captured, written, objects, searches=True, is_taken=writer.has_taken)
+
+        live_objects = restore.counterparts(captured, written, objects, searches=True, is_taken=writer.has_taken)
         self._parts.checkpointer.forget()
         if self._answer is not None and not self._answer.is_complete:  # the others have trained
-            buckets.create_hidden(each for each in found["roots"] if each is not MISSING)
+            buckets.create_hidden(root for root in live_objects["roots"] if root is not MISSING)
         if is_complete:
-            left_out = differences if is_last else []
-            restore.put(captured, found, contents, objects, tensors=writer.shards, left_out=left_out, resharding=None)
+            skipped = differences if is_last else []
+            restore.put(
+                captured, live_objects, contents, objects, tensors=writer.shards, left_out=skipped, resharding=None
+            )
         if is_last:
             engine.loops.recall(captured.route.ended, written[LEFT])
             differences += rules.mover.differences
             with rng.kept_rng():
-                self._put_internals(captured, found)
-        for put_back in own_rng:
-            put_back()
+                self._put_internals(captured, live_objects)
+
+        for restore_rng in rng_restorers:
+            restore_rng()
         writer.release()
 
     def _put_internals(self, captured: Captured, found: restore.Found) -> None:
-        modules = self._donors.ddp_modules().values()
+        ddp_modules = self._donors.ddp_modules().values()
         if not self._is_together:  # else they agree on the order of DDP's buckets, with a collective
             for root, states in zip(found["roots"], captured.notes.internals, strict=False):
-                for (_, part), state in zip(managed(root) if root is not MISSING else (), states, strict=False):
-                    if isinstance(part, DistributedDataParallel) and part in modules and not state[1]:
-                        state[0] = None
+                if root is MISSING:
+                    continue
+                for (_, module), state in zip(managed(root), states, strict=False):
+                    if isinstance(module, DistributedDataParallel) and module in ddp_modules:
+                        is_agreed = state[1]  # ``state`` is ``[order, is_agreed]``, from ``Ddp.internals``
+                        if not is_agreed:
+                            state[0] = None
         restore.put_internals(captured, found)
         self._donors.adopt_groups()
 
     def _take_part(self, captured: Captured, restored: Restored, began_s: float, *, is_at_forward: bool) -> None:
         engine = self._parts.engine
         contents = self._parts.contents
-        proof = self._parts.proof
+        verifier = self._parts.proof
         changes = list(captured.notes.changes or ())
 
         def check_structure() -> None:  # the first step may still make a change; the donor may have other hooks
-            proof.findings.faults.extend(contents.structure.differences(changes, None, has_new_settings=True))
-            proof.before_step()
+            verifier.findings.faults.extend(contents.structure.differences(changes, None, has_new_settings=True))
+            verifier.before_step()
 
         self._donors.take_part()
         if is_at_forward:
-            proof.findings.differences.append(captured.notes.unsought or "the state was restored at the first forward")
-        proof.findings.differences.extend(misfits(engine.objects.roots, "exactness", "position"))
-        proof.call_after_step(check_structure)
-        self._report.restored(captured.step, restored.source, restored.bytes, (time.perf_counter() - began_s) * 1000)
-        proof.restored(captured.step, contents.fingerprint(with_buffers=True))
+            verifier.findings.differences.append(
+                captured.notes.unsought or "the state was restored at the first forward"
+            )
+        verifier.findings.differences.extend(misfits(engine.objects.roots, "exactness", "position"))
+        verifier.call_after_step(check_structure)
+
+        duration_ms = (time.perf_counter() - began_s) * 1000
+        self._report.restored(captured.step, restored.source, restored.bytes, duration_ms)
+        verifier.restored(captured.step, contents.fingerprint(with_buffers=True))
         places.note_loop(engine)
         repeats.allow(engine)
+
         contents.passes.drop_batches()
         self._answer = None
         self._own = None
         self._stored = None
         self._fresh = None
         self._seeker = None
-        numbers = [number for number, _, _ in engine.objects.optimizers.all()]
+
+        optimizer_ids = [optimizer_id for optimizer_id, _, _ in engine.objects.optimizers.all()]
         engine.aim_at(captured.step)
         engine.count_evaluations(counts=captured.notes.evaluation_counts)
-        engine.go_on(captured.step, [numbers[at] for at in captured.notes.stepped if 0 <= at < len(numbers)])
+        stepped_ids = [optimizer_ids[index] for index in captured.notes.stepped if 0 <= index < len(optimizer_ids)]
+        engine.go_on(captured.step, stepped_ids)

@@ -45,7 +45,8 @@ FIRST_STEPS = 3
 WAIT_S = 1.0
 MAX_PARTS = 4096
 MAX_ELEMENTS = 64
-MAX_BYTES, MAX_BYTES_OF_OTHERS = 256 << 10, 4 << 10
+MAX_BYTES = 256 << 10
+MAX_BYTES_OF_OTHERS = 4 << 10
 """The size of a record: of rank 0 and the witness, and of each other rank. The largest values are left out."""
 _TAKEN = "variables of the donor"
 _CONTAINERS = ("builtins:list", "builtins:dict", "builtins:set", "builtins:tuple", "collections:deque")
@@ -90,7 +91,8 @@ class OwnVariables:
         self._store = program
         self._in_thread = in_thread
         self._key = f"variables/{rank}"
-        self._key_of_witness = f"variables/{ranks if rank < ranks else 0}"
+        witness_rank = ranks if rank < ranks else 0
+        self._key_of_witness = f"variables/{witness_rank}"
         self._is_regular = rank in (0, ranks)
         self._own = _Record()
         self._of_witness = _Record()
@@ -109,44 +111,57 @@ class OwnVariables:
 
     def at_boundary(self, step: int, frame: FrameType) -> None:
         """Write the variables if that is due. While the store does not answer, training goes on."""
-        is_due = self._has_saved or ((self._is_regular or self._is_owed) and time.monotonic() >= self._due_s)
-        if not is_due or not self._is_written.is_set() or self._has_failed or not self._contents.set_up:
+        uses_timer = self._is_regular or self._is_owed
+        is_due = self._has_saved or (uses_timer and time.monotonic() >= self._due_s)
+        if not is_due or not self._is_written.is_set():
             return
-        began_s = time.monotonic()
+        if self._has_failed or not self._contents.set_up:
+            return
+
+        start_s = time.monotonic()
         self._has_saved = False
-        self._looks = self._looks + 1
+        self._looks += 1
         try:
             data = self._engine.guarded(self._record, step, frame)
         except Exception as error:  # code of the program, such as the state of a stream
             pass_on(error)
             self._has_failed = True
-            log.warning("the variables that only this rank has are not kept: %s", describe(error))
+            log.warning(
+                "failed to save the variables that only this rank changes: %s; training continues, but they may be"
+                " stale after this replica restarts",
+                describe(error),
+            )
             return
+
         if self._looks >= FIRST_STEPS:
-            self._due_s = began_s + max(EVERY_S, (time.monotonic() - began_s) / TIME_SHARE)
+            elapsed_s = time.monotonic() - start_s
+            self._due_s = start_s + max(EVERY_S, elapsed_s / TIME_SHARE)
         self._is_written.clear()
         self._in_thread(lambda: self._write(data), "lmres-variables")
         self._is_written.wait(WAIT_S)
 
     def _record(self, step: int, frame: FrameType) -> bytes:
         values = self._values(self._walk(frame))
-        (_, taken) = self._engine.learned.get(_TAKEN, (0, {}))
-        self._changed.update(key for key, value in values.items() if xxh3_64_intdigest(value) != taken.get(key))
+        _, healed_digests = self._engine.learned.get(_TAKEN, (0, {}))
+        self._changed.update(
+            key for key, value in values.items() if xxh3_64_intdigest(value) != healed_digests.get(key)
+        )
+
         sizes = {key: len(key) + len(value) for key, value in values.items() if key in self._changed}
-        kept = {}
-        room = MAX_BYTES if self._is_regular else MAX_BYTES_OF_OTHERS
+        selected = {}
+        remaining_bytes = MAX_BYTES if self._is_regular else MAX_BYTES_OF_OTHERS
         for key in sorted(sizes, key=sizes.__getitem__):
-            room -= sizes[key]
-            if room >= 0:
-                kept[key] = values[key]
-        return msgspec.msgpack.encode(_Record(step, kept))
+            remaining_bytes -= sizes[key]
+            if remaining_bytes >= 0:
+                selected[key] = values[key]
+        return msgspec.msgpack.encode(_Record(step, selected))
 
     def _write(self, data: bytes) -> None:
         try:
             self._store.set(self._key, data)
             self._is_owed = False
         except RuntimeError as error:
-            log.debug("the variables of this rank can not be stored, which is tried again: %s", error)
+            log.debug("failed to write this rank's variables to the store: %s; retrying later", error)
             self._is_owed = True
         finally:
             self._is_written.set()
@@ -156,86 +171,121 @@ class OwnVariables:
 
     def _values(self, walk: Walk) -> dict[str, bytes]:
         """Return the small plain variables that differ from the set-up, or have done so, frozen."""
-        return {
-            key: freeze({"value": walk.objects[each.part[0]] if is_node(each.part) else each.part})[0]
-            for key, each in _variables(walk.graph, self._contents.baseline.graph).items()
-            if (each.is_changed or key in self._changed) and _is_plain(walk.graph, each.part)
-        }
+        serialized = {}
+        for key, variable in _variables(walk.graph, self._contents.baseline.graph).items():
+            has_changed = variable.is_changed or key in self._changed
+            if has_changed and _is_plain(walk.graph, variable.part):
+                value = variable.part
+                if is_node(value):
+                    value = walk.objects[value[0]]
+                data, *_ = freeze({"value": value})
+                serialized[key] = data
+        return serialized
 
     # -- in a new process ----------------------------------------------------------------------------------------------
 
     def read(self) -> None:
         """Read what the earlier process of this rank has left. Raises RuntimeError if the store fails."""
-        self._own, self._of_witness = self._read(self._key), self._read(self._key_of_witness)
+        self._own = self._read(self._key)
+        self._of_witness = self._read(self._key_of_witness)
         self._changed = set(self._own.values)
 
     def _read(self, key: str) -> _Record:
         try:
-            found = self._store.find(key)
-            if found is None:
+            data = self._store.find(key)
+            if data is None:
                 return _Record()
-            return msgspec.msgpack.decode(found, type=_Record)
+            return msgspec.msgpack.decode(data, type=_Record)
         except msgspec.DecodeError as error:
-            log.warning("others have written where the variables of a rank are kept: %s", error)
+            log.warning("ignoring a rank's saved variables, because the store key %s has invalid data: %s", key, error)
             return _Record()
 
     def put_back(self, frame: FrameType, donor: Captured, own_step: int) -> None:
         """Restore the variables, once the donor's state is in place. ``own_step``: that of this rank's own snapshot,
         if it was restored before, else 0."""
-        own = self._own
+        saved = self._own
         walk = self._walk(frame)
         graph = nodes.decode(donor.note(GRAPH), Graph)  # the write has changed ``donor.graph``
-        changed = {key for key, each in _variables(graph, donor.first).items() if each.is_changed}
-        digests = {key: xxh3_64_intdigest(value) for key, value in self._values(walk).items() if key in changed}
-        taken_at, taken = donor.notes.learned.get(_TAKEN, (0, {}))
-        borrowed = {key for key, digest in digests.items() if taken.get(key) == digest and taken_at <= own.step}
+        donor_changes = {key for key, variable in _variables(graph, donor.first).items() if variable.is_changed}
+        digests = {key: xxh3_64_intdigest(value) for key, value in self._values(walk).items() if key in donor_changes}
+
+        # The values that the donor received when it was healed itself, and has not changed since.
+        healed_step, healed_digests = donor.notes.learned.get(_TAKEN, (0, {}))
+        inherited = set()
+        if healed_step <= saved.step:
+            inherited = {key for key, digest in digests.items() if healed_digests.get(key) == digest}
+
         owners = {path: walk.objects[index] for index, path in own_paths(walk.graph).items()}
-        for key in sorted(own.values.keys() - self._of_witness.values.keys()) if own.step <= donor.step else ():
-            path, place = json.loads(key)
-            if path in owners and (key in borrowed or (key not in changed and own_step <= own.step)):
+        if saved.step <= donor.step:
+            for key in sorted(saved.values.keys() - self._of_witness.values.keys()):
+                path, name = json.loads(key)
+                is_newest = key in inherited or (key not in donor_changes and own_step <= saved.step)
+                if path not in owners or not is_newest:
+                    continue
                 try:
-                    _assign(owners[path], place, own.values[key])
+                    _assign(owners[path], name, saved.values[key])
                 except ValueError as error:
-                    log.warning("a variable that only this rank had is not restored: %s", error)
-        self._engine.learned[_TAKEN] = donor.step, self._engine.learned.get(_TAKEN, (0, {}))[1] | digests
+                    log.warning("failed to restore a variable that only this rank changes: %s; skipping it", error)
+
+        _, earlier_digests = self._engine.learned.get(_TAKEN, (0, {}))
+        self._engine.learned[_TAKEN] = donor.step, earlier_digests | digests
 
 
 def _variables(graph: Graph, first: Graph) -> dict[str, _Variable]:
     """Return the named places in the program's own objects of the set-up. A dictionary that was empty is one value."""
-    found = {}
-    twins = compare.pairs(graph, first)
+    variables = {}
+    matches = compare.pairs(graph, first)
     for index, path in own_paths(graph).items():
-        if graph[index].kind is Kind.SCOPE:
-            was = twins.get(index)
+        node = graph[index]
+        if node.kind is Kind.SCOPE:
+            baseline_index = matches.get(index)
         else:
-            was = graph[index].first
-        if was is not None and (graph[index].label not in _CONTAINERS or first[was].keys):
-            before = first[was].parts()
-            for place, part in graph[index].parts().items():
-                is_owner = is_node(part) and (inner := graph[part[0]].first) is not None and first[inner].keys
-                if type(place) is not int and not is_owner:
-                    is_changed = not is_as_before(graph, part, first, before.get(place, MISSING))
-                    found[json.dumps([path, place])] = _Variable(part, is_changed)
-    return found
+            baseline_index = node.first
+        if baseline_index is None:
+            continue
+        baseline_node = first[baseline_index]
+        if node.label in _CONTAINERS and not baseline_node.keys:
+            continue
+
+        baseline_values = baseline_node.parts()
+        for name, value in node.parts().items():
+            if type(name) is int:
+                continue
+            if is_node(value):
+                child_baseline_index = graph[value[0]].first
+                if child_baseline_index is not None and first[child_baseline_index].keys:
+                    continue  # each entry of this dictionary is a variable of its own
+            is_changed = not is_as_before(graph, value, first, baseline_values.get(name, MISSING))
+            variables[json.dumps([path, name])] = _Variable(value, is_changed)
+    return variables
 
 
 def _is_plain(graph: Graph, part: Any) -> bool:
     """Return whether this is a number, a text, a path or a small tensor, or a small container of such."""
-    waiting = [part]
-    for each in waiting:  # the list grows
-        if is_node(each):
-            node = graph[each[0]]
-            if node.kind in (Kind.TENSOR, Kind.ARRAY):
-                described = Described(*node.data)
-                is_joined = described.holds == ValueSource.VIEW and graph[node.items[0][0]].first is None
-                is_small = not described.is_sharded and math.prod(described.shape) <= MAX_ELEMENTS
-                if not is_small or not (described.holds == ValueSource.STORED or is_joined):
-                    return False
-            elif node.kind is not Kind.VALUE and not (node.label in _CONTAINERS and node.kind <= Kind.TUPLE):
+    pending = [part]
+    for entry in pending:  # the list grows
+        if not is_node(entry):
+            continue
+
+        node = graph[entry[0]]
+        if node.kind in (Kind.TENSOR, Kind.ARRAY):
+            info = Described(*node.data)
+            if info.holds == ValueSource.VIEW:
+                base_index = node.items[0][0]
+                is_self_contained = graph[base_index].first is None
+            else:
+                is_self_contained = info.holds == ValueSource.STORED
+            is_small = not info.is_sharded and math.prod(info.shape) <= MAX_ELEMENTS
+            if not is_small or not is_self_contained:
                 return False
-            waiting += [*(node.keys or ()), *node.items]
-            if len(waiting) > MAX_PARTS:
+        elif node.kind is not Kind.VALUE:
+            is_container = node.label in _CONTAINERS and node.kind <= Kind.TUPLE
+            if not is_container:
                 return False
+
+        pending += [*(node.keys or ()), *node.items]
+        if len(pending) > MAX_PARTS:
+            return False
     return True
 
 
@@ -243,12 +293,16 @@ def _assign(owner: Any, place: str | list[Any], frozen: bytes) -> None:
     """``place``: an attribute, or a list of one key. A container is filled, since the program may hold it twice."""
     value = thaw(frozen, {"value": MISSING})["value"]
     if value is MISSING:
-        raise ValueError(f"{place} cannot be made again")
-    held: dict[Any, Any] = owner.variables() if type(owner) is Scope else views.look(owner).parts()
-    live = held.get(place if isinstance(place, str) else tuple(place))
+        raise ValueError(f"cannot deserialize the saved value of {place}")
+
+    members: dict[Any, Any] = owner.variables() if type(owner) is Scope else views.look(owner).parts()
+    member_key = place if isinstance(place, str) else tuple(place)
+    live = members.get(member_key)
     if type(live) is type(value) and isinstance(value, views.CONTAINERS):
-        keys, items = (list(value), value.values()) if isinstance(value, dict) else (None, value)
-        views.set_items(live, keys, list(items))
+        if isinstance(value, dict):
+            views.set_items(live, list(value), list(value.values()))
+        else:
+            views.set_items(live, None, list(value))
     elif isinstance(place, str):
         views.set_attribute(owner, place, value)
     else:

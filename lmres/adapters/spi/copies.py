@@ -26,46 +26,60 @@ _SHARED = (BuiltinFunctionType, ModuleType, type, str, int, float, type(None), t
 def problem_of(module: torch.nn.Module) -> str:
     """Return why a copy of the module must not be computed; empty if it may."""
     modules = list(module.modules())
-    functions = [call for each in modules for call in (each.forward, type(each).__call__)]
+    functions = [method for submodule in modules for method in (submodule.forward, type(submodule).__call__)]
     classes = set()
-    inside = set(map(id, modules))
-    waiting = deque[object](modules)
+    submodule_ids = set(map(id, modules))
+    pending = deque[object](modules)
     seen = set[int]()
-    size = 0
-    while waiting:
-        value = waiting.popleft()
+    total_bytes = 0
+
+    while pending:
+        value = pending.popleft()
         if isinstance(value, _SHARED) or id(value) in seen:
             continue
         seen.add(id(value))
-        if isinstance(value, torch.nn.Module) and id(value) not in inside:
-            return f"it holds a module outside of it ({type(value).__name__})"
-        size += getattr(value, "nbytes", 0) if hasattr(value, "dtype") else 0
-        if size > MAX_BYTES or len(seen) > MAX_OBJECTS:
+
+        if isinstance(value, torch.nn.Module) and id(value) not in submodule_ids:
+            return f"it references a module that is not one of its submodules ({type(value).__name__})"
+        if hasattr(value, "dtype"):
+            total_bytes += getattr(value, "nbytes", 0)
+        if total_bytes > MAX_BYTES or len(seen) > MAX_OBJECTS:
             return "it holds too much data to be copied"
+
         if isinstance(value, dict):
-            waiting.extend(dict.values(value))
+            pending.extend(dict.values(value))
         elif isinstance(value, (list, tuple, set, frozenset, deque)):
-            waiting.extend(value)
+            pending.extend(value)
         elif isinstance(value, (FunctionType, MethodType, functools.partial)):  # a hook, for example
             functions.append(value)
-            waiting.append(getattr(value, "__self__", None))
+            pending.append(getattr(value, "__self__", None))
             if isinstance(value, functools.partial):
-                waiting.extend((value.func, value.args, value.keywords))
+                pending.extend((value.func, value.args, value.keywords))
         elif not isinstance(value, torch.Tensor):
             classes.add(type(value))
-            waiting.extend(getattr(value, "__dict__", {}).values())
+            pending.extend(getattr(value, "__dict__", {}).values())
             if hasattr(value, "__del__"):
-                return f"it holds a {type(value).__name__}, which cleans up when its copy is deleted"
-    return outside.problem_of([inner for each in functions for inner in outside.functions_in(each)], classes)
+                return f"it holds a {type(value).__name__}, whose __del__ would run when a copy is deleted"
+
+    python_functions = [unwrapped for function in functions for unwrapped in outside.functions_in(function)]
+    return outside.problem_of(python_functions, classes)
 
 
 def copy_of(module: torch.nn.Module) -> torch.nn.Module:
     """Return a copy of the module whose parameters have the same memory, but no hooks. Raises what ``copy`` raises."""
-    own = {id(p): torch.nn.Parameter(p.detach(), requires_grad=p.requires_grad) for p in module.parameters()}
+    memo = {
+        id(parameter): torch.nn.Parameter(parameter.detach(), requires_grad=parameter.requires_grad)
+        for parameter in module.parameters()
+    }
+
     # A deep copy would allocate on a device without an operation that a guard sees.
-    held = (value for each in module.modules() for value in (*each._buffers.values(), *vars(each).values()))
-    on_devices = {id(value): value for value in held if type(value) is torch.Tensor and value.is_cuda}
-    return copy.deepcopy(module, own | {key: value.detach().clone() for key, value in on_devices.items()})
+    cuda_tensors = {}
+    for submodule in module.modules():
+        for value in (*submodule._buffers.values(), *vars(submodule).values()):
+            if type(value) is torch.Tensor and value.is_cuda:
+                cuda_tensors[id(value)] = value
+    memo |= {tensor_id: tensor.detach().clone() for tensor_id, tensor in cuda_tensors.items()}
+    return copy.deepcopy(module, memo)
 
 
 class ReplayGuard(TorchDispatchMode):  # type: ignore[misc]
@@ -73,7 +87,7 @@ class ReplayGuard(TorchDispatchMode):  # type: ignore[misc]
 
     def __init__(self, module: torch.nn.Module) -> None:
         super().__init__()
-        self._parameters = {storage_address(each) for each in module.parameters() if not each.is_meta}
+        self._parameters = {storage_address(parameter) for parameter in module.parameters() if not parameter.is_meta}
 
     def __torch_dispatch__(
         self,
@@ -84,10 +98,12 @@ class ReplayGuard(TorchDispatchMode):  # type: ignore[misc]
     ) -> object:
         kwargs = kwargs or {}
         # The collectives of a distributed tensor would run below this mode.
-        if "c10d" in func.namespace or any(kind.__name__ == "DTensor" for kind in types):
+        if "c10d" in func.namespace or any(cls.__name__ == "DTensor" for cls in types):
             raise RuntimeError(f"it communicates with other ranks ({func})")
-        for at, name in _written(func):
-            for tensor in pytree.tree_leaves(args[at] if at < len(args) else kwargs.get(name)):
+
+        for position, name in _written(func):
+            argument = args[position] if position < len(args) else kwargs.get(name)
+            for tensor in pytree.tree_leaves(argument):
                 if isinstance(tensor, torch.Tensor) and storage_address(tensor) in self._parameters:
                     raise RuntimeError(f"it changes a parameter ({func})")
         return func(*args, **kwargs)
@@ -102,4 +118,8 @@ def storage_address(tensor: torch.Tensor) -> int:
 def _written(func: OpOverload) -> list[tuple[int, str]]:
     """Return position and name of the arguments that an operation writes to."""
     arguments = enumerate(func._schema.arguments)
-    return [(at, each.name) for at, each in arguments if each.alias_info is not None and each.alias_info.is_write]
+    return [
+        (position, argument.name)
+        for position, argument in arguments
+        if argument.alias_info is not None and argument.alias_info.is_write
+    ]

@@ -126,7 +126,9 @@ class Engine(Memory, Protocol):
 Loop = Engine
 Reads = Loop
 Steps = Loop
-KeptState, Objects, Hooks = AddedStates, Collection, SimpleNamespace
+KeptState = AddedStates
+Objects = Collection
+Hooks = SimpleNamespace
 """Names of earlier releases."""
 
 

@@ -18,16 +18,18 @@ from lmres.adapters.runtime.interrupts import pass_on
 _R = TypeVar("_R")
 Cost = Literal["logs", "jump", "exactness", "position", "protection"]
 COSTS: dict[Cost, str] = {
-    "logs": "after a failure its logs may not continue where they were",
+    "logs": "its logs may not continue where they left off after a failure",
     "jump": "nothing is lost",
-    "exactness": "a restore reaches only the level state",
-    "position": "a restore reaches only the level state",
-    "protection": "the state is not captured",
+    "exactness": "a resume may not be exact (level state)",
+    "position": "a resume may not be exact (level state)",
+    "protection": "no snapshots are taken",
 }
 """What is lost without a part of an adapter. Only adapters of users name ``jump`` and ``position``."""
 
 MISFITS = (AttributeError, ImportError, LookupError, TypeError)
 """The errors that come of a name that is gone, or of other arguments."""
+
+_MAX_PROBLEM_CHARS = 300
 
 
 class Fit:
@@ -40,7 +42,7 @@ class Fit:
         """The modules that are to be patched and are not imported yet, each with all names that it has had."""
 
     def note(self, cost: Cost, problem: str) -> None:
-        self.problems.setdefault(cost, problem[:300])
+        self.problems.setdefault(cost, problem[:_MAX_PROBLEM_CHARS])
 
     def tried(self, cost: Cost = "exactness") -> _Trial:
         """Leave the block if it uses a name that the framework lacks. The call that a wrapper passes on belongs outside
@@ -73,22 +75,28 @@ class _Trial:
 def taking(function: Callable[..., _R], *names: str) -> Callable[..., _R]:
     """Return a method whose first parameters after ``self`` have these names. Further ones may follow. Raises
     TypeError."""
-    found = list(inspect.signature(function).parameters.values())
-    for at, name in enumerate(names, start=1):
-        if any(each.kind is each.VAR_POSITIONAL for each in found[: at + 1]):  # a decorator hides them
+    parameters = list(inspect.signature(function).parameters.values())
+    for position, name in enumerate(names, start=1):
+        # A decorator's ``*args`` hides the names.
+        if any(parameter.kind is parameter.VAR_POSITIONAL for parameter in parameters[: position + 1]):
             break
-        if at >= len(found) or found[at].name != name:
-            has = ", ".join(each.name for each in found[1:])
-            raise TypeError(f"{function.__qualname__} takes ({has}), expected ({', '.join(names)}, ...)")
+        if position >= len(parameters) or parameters[position].name != name:
+            actual = ", ".join(parameter.name for parameter in parameters[1:])
+            raise TypeError(f"{function.__qualname__} takes ({actual}), expected ({', '.join(names)}, ...)")
     return function
 
 
 def _is_gone(module: str) -> bool:
     """Return whether an imported package lacks this module. Nothing is imported."""
     parts = module.split(".")
-    known = next((count for count in range(len(parts), 0, -1) if ".".join(parts[:count]) in sys.modules), 0)
-    if known in (0, len(parts)):
+    depth = len(parts)
+    while depth > 0 and ".".join(parts[:depth]) not in sys.modules:
+        depth -= 1
+    if depth in (0, len(parts)):
         return False
-    folders = getattr(sys.modules[".".join(parts[:known])], "__path__", ())
-    places = [Path(folder, *parts[known:]) for folder in folders]
-    return bool(places) and not any(place.is_dir() or any(place.parent.glob(f"{place.name}.*")) for place in places)
+
+    package = sys.modules[".".join(parts[:depth])]
+    candidates = [Path(folder, *parts[depth:]) for folder in getattr(package, "__path__", ())]
+    if not candidates:
+        return False
+    return not any(path.is_dir() or any(path.parent.glob(f"{path.name}.*")) for path in candidates)

@@ -111,7 +111,9 @@ class Framework(ReleasedFramework):
         """Return a sentence if the program has imported another version of the framework; otherwise an empty text.
         ``versions``: a narrower range, for a part of the adapter."""
         oldest, newest = versions or self.versions
-        for package, version in self.installed() if oldest else ():
+        if not oldest:
+            return ""
+        for package, version in self.installed():
             if not release(oldest) <= release(version) <= release(newest):
                 return f"lmres is tested with {package} {oldest} to {newest}, not with {version}"
         return ""
@@ -120,17 +122,20 @@ class Framework(ReleasedFramework):
         """Return a sentence for each cost of the parts that do not fit."""
         if self.version_remark():  # a tested version may lack a module that it does not need
             self.fit.note_lost_modules()
-        problems = self.fit.problems.items()
-        return {cost: f"the adapter for {self.name} does not fit ({why}), so {COSTS[cost]}" for cost, why in problems}
+        return {
+            cost: f"the adapter for {self.name} is incompatible with the installed version ({problem}),"
+            f" so {COSTS[cost]}"
+            for cost, problem in self.fit.problems.items()
+        }
 
     # -- detection -----------------------------------------------------------------------------------------------------
 
     def is_used(self, roots: Iterable[Module]) -> bool:
         """Return whether the program trains with the framework. Libraries also import frameworks that they do not use.
         Called at the start of a training forward."""
-        running = (f"{frame.f_globals.get('__name__')}." for frame, _ in traceback.walk_stack(sys._getframe()))
-        own = tuple(f"{module}." for module in self.packages)
-        return any(name.startswith(own) for name in running) or any(map(self.manages, roots))
+        callers = (f"{frame.f_globals.get('__name__')}." for frame, _ in traceback.walk_stack(sys._getframe()))
+        prefixes = tuple(f"{module}." for module in self.packages)
+        return any(name.startswith(prefixes) for name in callers) or any(map(self.manages, roots))
 
     def manages(self, module: Module) -> bool:
         """Return whether this framework wraps the module, or shards its parameters."""
@@ -162,23 +167,25 @@ class Framework(ReleasedFramework):
             cost: What is lost if the patch fails. By default the adapter's ``cost``.
         """
         names = (module,) if isinstance(module, str) else module
-        lost = cost or self.cost
+        patch_cost = cost or self.cost
 
-        def run(imported: ModuleType) -> None:
+        def apply_patch(imported: ModuleType) -> None:
             self.fit.awaited.pop(names, None)
             try:
                 patch(imported)
             except Exception as error:
-                if lost != "protection":
-                    self.fit.note(lost, repr(error))
+                if patch_cost != "protection":
+                    self.fit.note(patch_cost, repr(error))
                     return
-                problem, remark = f"the adapter for {self.name} does not fit: {error!r}", self.version_remark()
-                engine.refuse(f"{problem}; {remark}" if remark else problem)
+                problem = f"the adapter for {self.name} is incompatible with the installed version: {error!r}"
+                if remark := self.version_remark():
+                    problem += f"; {remark}"
+                engine.refuse(problem)
 
-        if lost != "protection":
-            self.fit.awaited[names] = lost
+        if patch_cost != "protection":
+            self.fit.awaited[names] = patch_cost
         for name in names:
-            when_imported(name, run, f"{self.name} is not known to lmres")
+            when_imported(name, apply_patch, f"the adapter for {self.name} is not active")
 
     def keep(self, engine: Engine, name: str, state: object) -> None:
         """Capture and restore ``state``, which has ``state_dict`` and ``load_state_dict``."""
@@ -272,6 +279,14 @@ class Framework(ReleasedFramework):
         """Return a module that computes the same as this one with the parameters that this rank holds, and may be
         changed. None if this rank has nothing to compute. ``dtype`` and ``device`` are those of the inputs."""
         return copies.copy_of(module)
+
+
+def objects_on_stack(running: Running) -> Iterator[Any]:
+    """Yield the value of each variable on the stack, followed by the values of its attributes."""
+    for _, variables in running:
+        for value in variables.values():
+            yield value
+            yield from tuple(getattr(value, "__dict__", {}).values())
 
 
 def shield(engine: Position, owner: object, name: str) -> None:

@@ -12,6 +12,7 @@ import contextlib
 import dis
 import enum
 import functools
+import itertools
 import random
 import sys
 import types
@@ -32,39 +33,56 @@ _SYSTEM = frozenset({"posix", "_io", "_socket"})
 def problem_of(functions: Collection[Any], classes: Collection[type]) -> str:
     """Return why these functions must not be called an extra time; empty if they may. ``classes``: those of all objects
     that the module holds, whose methods may be called."""
-    waiting = list(functions)
+    pending = list(functions)
     seen = set()
-    kinds = set(classes)
-    while waiting:
-        function = waiting.pop()
+    reachable_classes = set(classes)
+    while pending:
+        function = pending.pop()
         code = getattr(function, "__code__", None)
         if is_compiled(function):  # other inputs would compile it again
             return f"{function.__qualname__} is compiled"
         if code is None or id(function) in seen or _is_library(function):
             continue
         seen.add(id(function))
+
         names = _names(code)
         if names.changed:
             return f"{function.__qualname__} assigns to {min(names.changed)}"
+
         used = dict(_outside(function, names.read))
-        holders = [value for name, value in used.items() if name != "__class__" and _takes_attributes(value)]
-        if names.assigned and (names.reaches_class or any(not isinstance(each, FunctionType) for each in holders)):
+        namespaces = [value for name, value in used.items() if name != "__class__" and _takes_attributes(value)]
+        if names.assigned and (names.reaches_class or not all(isinstance(value, FunctionType) for value in namespaces)):
             return f"{function.__qualname__} may assign to {min(names.assigned)} of a class or of a Python module"
-        kinds |= {each for each in holders if isinstance(each, type)}
-        for holder in (each for each in holders if not isinstance(each, type)):
-            if changed := names.assigned & vars(holder).keys():
-                return f"{function.__qualname__} assigns to {min(changed)}"
-            used |= {name: vars(holder)[name] for name in names.attributes if name in vars(holder)}
-        for base in {base for kind in kinds for base in kind.__mro__ if _takes_attributes(base)}:
-            held = {name: vars(base)[name] for name in names.attributes if name in vars(base)}
-            used |= {f"{base.__name__}.{name}": value for name, value in held.items() if not _is_accessor(value)}
+
+        reachable_classes |= {namespace for namespace in namespaces if isinstance(namespace, type)}
+        for namespace in namespaces:
+            if isinstance(namespace, type):
+                continue
+            if overwritten := names.assigned & vars(namespace).keys():
+                return f"{function.__qualname__} assigns to {min(overwritten)}"
+            used |= {name: vars(namespace)[name] for name in names.attributes if name in vars(namespace)}
+        used |= _class_attributes(reachable_classes, names.attributes)
+
         for name, value in used.items():
             if not _may_be_used(value):
                 return f"{function.__qualname__} uses {name} ({type(value).__name__})"
-        waiting += [inner for value in used.values() for inner in functions_in(value)]
-        members = (getattr_static(kind, name, None) for kind in kinds for name in names.attributes)
-        waiting += [inner for member in members for inner in functions_in(member)]
+
+        pending += [callee for value in used.values() for callee in functions_in(value)]
+        members = (getattr_static(cls, name, None) for cls in reachable_classes for name in names.attributes)
+        pending += [callee for member in members for callee in functions_in(member)]
     return ""
+
+
+def _class_attributes(classes: Collection[type], names: Collection[str]) -> dict[str, object]:
+    """Return the class attributes with these names, including inherited ones, keyed by ``Class.name``."""
+    bases = {base for cls in classes for base in cls.__mro__ if _takes_attributes(base)}
+    attributes = {}
+    for base in bases:
+        members = vars(base)
+        for name in names:
+            if name in members and not _is_accessor(members[name]):
+                attributes[f"{base.__name__}.{name}"] = members[name]
+    return attributes
 
 
 def is_compiled(function: object) -> bool:
@@ -97,18 +115,20 @@ class _Names:
         self.changed: set[str] = set()
         self.attributes: set[str] = set()
         self.assigned: set[str] = set()
-        for step in (step for part in (code, *inner_code(code)) for step in dis.get_instructions(part)):
-            match step.opname:
+
+        code_objects = (code, *inner_code(code))
+        for instruction in itertools.chain.from_iterable(map(dis.get_instructions, code_objects)):
+            match instruction.opname:
                 case "LOAD_GLOBAL" | "LOAD_NAME":
-                    self.read.add(step.argval)
+                    self.read.add(instruction.argval)
                 case "LOAD_ATTR" | "LOAD_METHOD" | "LOAD_SUPER_ATTR":
-                    self.attributes.add(step.argval)
+                    self.attributes.add(instruction.argval)
                 case "STORE_ATTR" | "DELETE_ATTR":
-                    self.assigned.add(step.argval)
+                    self.assigned.add(instruction.argval)
                 case "STORE_GLOBAL" | "DELETE_GLOBAL":
-                    self.changed.add(step.argval)
-                case "STORE_DEREF" | "DELETE_DEREF" if step.argval in code.co_freevars:
-                    self.changed.add(step.argval)
+                    self.changed.add(instruction.argval)
+                case "STORE_DEREF" | "DELETE_DEREF" if instruction.argval in code.co_freevars:
+                    self.changed.add(instruction.argval)
         self.reaches_class = "type" in self.read or "__class__" in self.attributes or "cls" in code.co_varnames
 
 
@@ -132,7 +152,9 @@ def _outside(function: FunctionType, names: Collection[str]) -> Iterator[tuple[s
                 yield name, closure[name].cell_contents
         else:
             yield name, function.__globals__.get(name, getattr(builtins, name, None))
-    yield from (("a default argument", value) for value in function.__defaults__ or ())
+
+    for value in function.__defaults__ or ():
+        yield "a default argument", value
     yield from (function.__kwdefaults__ or {}).items()
 
 
@@ -140,16 +162,18 @@ def _may_be_used(value: object) -> bool:
     import torch
 
     if isinstance(value, BuiltinFunctionType):
-        holder = value.__self__
+        owner = value.__self__
         if value.__module__ in _SYSTEM or value.__name__ in _OUTPUT:
             return False
-        return holder is None or isinstance(holder, (ModuleType, type)) or _is_process_generator(holder)
+        return owner is None or isinstance(owner, (ModuleType, type)) or _is_process_generator(owner)
+
     if isinstance(value, (MethodType, functools.partial)):
         if isinstance(value, MethodType):
-            held = [value.__self__]
+            bound_values = [value.__self__]
         else:
-            held = [*value.args, *value.keywords.values()]
-        return all(map(_may_be_used, held)) or _is_process_generator(held[0])
+            bound_values = [*value.args, *value.keywords.values()]
+        return all(map(_may_be_used, bound_values)) or _is_process_generator(bound_values[0])
+
     if isinstance(value, (tuple, frozenset)):
         return all(map(_may_be_used, value))
     return (
@@ -167,19 +191,22 @@ def _takes_attributes(value: object) -> bool:
 
 def _is_accessor(value: object) -> bool:
     """Return whether this attribute of a class only leads to a function, or to a value of an instance."""
-    of_c = types.MethodDescriptorType, types.WrapperDescriptorType
-    return isinstance(value, (staticmethod, classmethod, functools.cached_property, *of_c)) or isdatadescriptor(value)
+    native_methods = types.MethodDescriptorType, types.WrapperDescriptorType
+    accessor_types = (staticmethod, classmethod, functools.cached_property, *native_methods)
+    return isinstance(value, accessor_types) or isdatadescriptor(value)
 
 
 def _is_library(value: object) -> bool:
     # A decorated function has the module name of the function inside it, but its own globals.
-    own = getattr(value, "__globals__", {}).get("__name__")
-    name = own or getattr(value, "__module__", None) or getattr(value, "__name__", "")
+    defining_module = getattr(value, "__globals__", {}).get("__name__")
+    name = defining_module or getattr(value, "__module__", None) or getattr(value, "__name__", "")
     return str(name).partition(".")[0] in _LIBRARIES
 
 
 def _is_process_generator(value: object) -> bool:
     """Return whether this is a random generator of the process, whose state is restored after the replay."""
-    numpy = sys.modules.get("numpy")
-    legacy = getattr(getattr(getattr(numpy, "random", None), "mtrand", None), "_rand", None)
-    return value is not None and (value is getattr(random, "_inst", None) or value is legacy)
+    numpy_random = getattr(sys.modules.get("numpy"), "random", None)
+    mtrand = getattr(numpy_random, "mtrand", None)
+    numpy_generator = getattr(mtrand, "_rand", None)
+    python_generator = getattr(random, "_inst", None)
+    return value is not None and (value is python_generator or value is numpy_generator)

@@ -16,7 +16,7 @@ _frameworks: list[Framework] = []
 
 def add(*frameworks: Framework) -> None:
     """Put these before the known ones, so that they are asked first. One that is known keeps its place."""
-    _frameworks[:0] = [each for each in frameworks if each not in _frameworks]
+    _frameworks[:0] = [framework for framework in frameworks if framework not in _frameworks]
 
 
 def framework_of(module: Module) -> Framework:
@@ -26,8 +26,8 @@ def framework_of(module: Module) -> Framework:
 
 def managed(root: Module) -> list[tuple[Framework, Module]]:
     """Return the modules in ``root`` that are not plain PyTorch, with their frameworks."""
-    found = [(framework_of(module), module) for module in root.modules()]
-    return [(framework, module) for framework, module in found if framework is not PLAIN]
+    pairs = [(framework_of(module), module) for module in root.modules()]
+    return [(framework, module) for framework, module in pairs if framework is not PLAIN]
 
 
 def model_files(root: Module) -> list[tuple[Module, dict[str, str]]]:
@@ -37,23 +37,30 @@ def model_files(root: Module) -> list[tuple[Module, dict[str, str]]]:
 
 def has_finished(things: Sequence[object]) -> bool:
     """Return whether one of the program's objects shows to a framework that the training is over."""
-    asked = [each for each in _frameworks if type(each).has_finished is not Framework.has_finished]
-    return any(framework.has_finished(thing) for framework in asked for thing in things)
+    overriding = [framework for framework in _frameworks if type(framework).has_finished is not Framework.has_finished]
+    return any(framework.has_finished(obj) for framework in overriding for obj in things)
 
 
 def remarks(roots: Iterable[Module]) -> str:
     """Return the untested versions that the program has imported, and what does not fit in the frameworks that it
     trains with. Call it at the start of a training forward."""
-    untested = [f"{remark}, which is tried" for each in _frameworks if (remark := each.version_remark())]
-    unfit = [sentence for each in used_frameworks(roots) for sentence in each.misfits().values()]
-    return "; ".join(dict.fromkeys([*untested, *unfit]))
+    warnings = []
+    for framework in _frameworks:
+        if remark := framework.version_remark():
+            warnings.append(f"{remark} (continuing anyway)")
+    for framework in used_frameworks(roots):
+        warnings.extend(framework.misfits().values())
+    return "; ".join(dict.fromkeys(warnings))
 
 
 def used_frameworks(roots: Iterable[Module]) -> list[Framework]:
     """Return the frameworks beside PyTorch that the program trains with. Call it at the start of a training forward."""
-    return [each for each in _frameworks if "torch" not in each.packages and each.is_used(roots)]
+    return [framework for framework in _frameworks if "torch" not in framework.packages and framework.is_used(roots)]
 
 
 def misfits(roots: Iterable[Module], *costs: Cost) -> list[str]:
     """Return what does not fit in the frameworks that the program trains with, and has one of these costs."""
-    return [sentence for each in used_frameworks(roots) for cost, sentence in each.misfits().items() if cost in costs]
+    problems = []
+    for framework in used_frameworks(roots):
+        problems += [problem for cost, problem in framework.misfits().items() if cost in costs]
+    return problems
