@@ -49,7 +49,7 @@ class StoreAddress(msgspec.Struct, frozen=True, kw_only=True):
     def conf(self) -> dict[str, str]:
         """Return the keys of ``--rdzv-conf`` that lead here."""
         etcd = self.etcd
-        found = {
+        options = {
             "store_type": self.type,
             "secret_file": self.secret_file,
             "etcd_prefix": etcd.prefix if self.type == "etcd" else None,
@@ -59,10 +59,11 @@ class StoreAddress(msgspec.Struct, frozen=True, kw_only=True):
             "etcd_user": etcd.user,
             "etcd_password_file": etcd.password_file,
         }
-        return {key: value for key, value in found.items() if value is not None}
+        return {key: value for key, value in options.items() if value is not None}
 
     @property
     def lease_id(self) -> int:
         """The id of the etcd lease that all keys of the run share. Every client computes the same."""
         digest = hashlib.sha256(f"{self.etcd.prefix}\0{self.run}".encode()).digest()
-        return int.from_bytes(digest[:8], "big") >> 1 | 1
+        # A lease id must be a positive int64. For 0, etcd would choose the id itself.
+        return (int.from_bytes(digest[:8], "big") >> 1) | 1

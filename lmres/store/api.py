@@ -118,8 +118,8 @@ class TxnResult(_Record, frozen=True, kw_only=True):
 
 def area_of(key: str) -> str:
     """Return the area of a key, or that of all keys with a prefix. Empty if there is none."""
-    found = _AREA.match(key)
-    return found[0] if found else ""
+    match = _AREA.match(key)
+    return match[0] if match else ""
 
 
 def is_followed(prefix: str) -> bool:
@@ -129,7 +129,8 @@ def is_followed(prefix: str) -> bool:
 
 def followed_areas(ops: Iterable[Op]) -> list[str]:
     """Return the followed areas in which these operations put a key."""
-    return sorted(filter(is_followed, {area_of(op.key) for op in ops if isinstance(op, Put)}))
+    written_areas = {area_of(op.key) for op in ops if isinstance(op, Put)}
+    return sorted(filter(is_followed, written_areas))
 
 
 class Store(Protocol):
@@ -190,6 +191,7 @@ def check_txn(txn: Txn) -> None:
             raise TxnRejected(
                 f"the transaction has {count} entries in {name}, at most {MAX_TXN_OPS} are allowed: split it"
             )
+
     size = _branch_bytes(txn.success) + _branch_bytes(txn.failure)
     for compare in txn.compares:
         size += _key_bytes(compare.key)
@@ -201,7 +203,7 @@ def check_txn(txn: Txn) -> None:
 def check_wait(prefixes: tuple[str, ...]) -> None:
     """Raise TxnRejected if the store cannot wait for these prefixes."""
     if not 1 <= len(prefixes) <= MAX_WAIT_PREFIXES:
-        raise TxnRejected(f"cannot wait for {len(prefixes)} prefixes, 1 to {MAX_WAIT_PREFIXES} are allowed")
+        raise TxnRejected(f"cannot wait for {len(prefixes)} key prefixes, 1 to {MAX_WAIT_PREFIXES} are allowed")
     for prefix in prefixes:
         _text_bytes("prefix", prefix, MAX_KEY_BYTES)
 
@@ -213,19 +215,22 @@ def entry_bytes(key: str, value: str) -> int:
 
 def _op_count(ops: tuple[Op, ...]) -> int:
     """Count the operations, with the marker that etcd's client adds for each area."""
-    return len(ops) + (len(followed_areas(ops)) if 2 * len(ops) > MAX_TXN_OPS else 0)
+    if 2 * len(ops) <= MAX_TXN_OPS:  # within the limit even if every operation adds a marker
+        return len(ops)
+    return len(ops) + len(followed_areas(ops))
 
 
 def _branch_bytes(ops: tuple[Op, ...]) -> int:
     size = 0
-    put: set[str] = set()
+    put_keys: set[str] = set()
     for op in ops:
         match op:
             case Put():
-                if op.key in put:
-                    raise TxnRejected(f"key {op.key!r} is put twice in one transaction, once is allowed")
-                put.add(op.key)
-                size += _key_bytes(op.key) + _text_bytes(f"value of key {op.key!r}", op.value, MAX_VALUE_BYTES)
+                if op.key in put_keys:
+                    raise TxnRejected(f"key {op.key!r} is put twice in one transaction, only one write is allowed")
+                put_keys.add(op.key)
+                size += _key_bytes(op.key)
+                size += _text_bytes(f"value of key {op.key!r}", op.value, MAX_VALUE_BYTES)
             case Get() | Delete():
                 size += _key_bytes(op.key)
             case DeletePrefix():
@@ -233,14 +238,17 @@ def _branch_bytes(ops: tuple[Op, ...]) -> int:
             case Range():
                 size += _text_bytes("prefix", op.prefix, MAX_KEY_BYTES)
                 _check_revision(op.min_mod_revision, f"range of {op.prefix!r}")
+
     for op in ops:
-        if isinstance(op, Delete) and op.key in put:
+        if isinstance(op, Delete) and op.key in put_keys:
             raise TxnRejected(f"key {op.key!r} is put and also deleted in one transaction, only one write is allowed")
-        if isinstance(op, DeletePrefix) and (covered := [key for key in put if key.startswith(op.prefix)]):
-            raise TxnRejected(
-                f"key {min(covered)!r} is put and also deleted (prefix {op.prefix!r}) in one transaction, "
-                "only one write of a key is allowed"
-            )
+        if isinstance(op, DeletePrefix):
+            conflicts = [key for key in put_keys if key.startswith(op.prefix)]
+            if conflicts:
+                raise TxnRejected(
+                    f"key {min(conflicts)!r} is put and also deleted (prefix {op.prefix!r}) in one transaction, "
+                    "only one write of a key is allowed"
+                )
     return size
 
 
@@ -251,7 +259,7 @@ def _check_revision(revision: int, where: str) -> None:
 
 def _key_bytes(key: str) -> int:
     if not key:
-        raise TxnRejected("the key is empty, at least one byte is needed")
+        raise TxnRejected("the store key is empty, expected at least one byte")
     return _text_bytes("key", key, MAX_KEY_BYTES)
 
 

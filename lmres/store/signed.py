@@ -27,12 +27,14 @@ class Signer:
         self._has_reported = False
 
     def sign(self, txn: Txn) -> Txn:
-        success, failure = (tuple(map(self._signed, ops)) for ops in (txn.success, txn.failure))
+        success = tuple(map(self._signed, txn.success))
+        failure = tuple(map(self._signed, txn.failure))
         return replace(txn, success=success, failure=failure)
 
     def check(self, result: TxnResult) -> TxnResult:
         """Return the result without the digests. A record of others has the value ``FOREIGN``."""
-        return replace(result, reads=tuple(tuple(map(self._checked, entries)) for entries in result.reads))
+        reads = tuple(tuple(map(self._checked, entries)) for entries in result.reads)
+        return replace(result, reads=reads)
 
     def _digest(self, key: str, value: str) -> str:
         return self._secret.digest(b"record", key.encode(), value.encode()).hex()
@@ -45,11 +47,14 @@ class Signer:
     def _checked(self, entry: StoreEntry) -> StoreEntry:
         digest = entry.value[:DIGEST_CHARS]
         value = entry.value[DIGEST_CHARS:]
-        is_ours = hmac.compare_digest(digest.encode(), self._digest(entry.key, value).encode())
-        if not is_ours and not self._has_reported:  # there may be any number
+        expected_digest = self._digest(entry.key, value)
+        if hmac.compare_digest(digest.encode(), expected_digest.encode()):
+            return replace(entry, value=value)
+
+        if not self._has_reported:  # there may be any number
             self._has_reported = True
-            log.warning("%s is %s. It is ignored, and so are all others", entry.key, FOREIGN)
-        return replace(entry, value=value if is_ours else FOREIGN)
+            log.warning("store key %s holds %s; ignoring it and any other such record", entry.key, FOREIGN)
+        return replace(entry, value=FOREIGN)
 
 
 def is_signed(value: str) -> bool:

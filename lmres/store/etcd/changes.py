@@ -69,6 +69,16 @@ class _Area:
         self.watch = None
 
 
+@dataclass(slots=True)
+class _AreaRead:
+    """The changes that one transaction read from an area, through a range request or from the area's watch."""
+
+    request: Range
+    area: _Area
+    entries: tuple[StoreEntry, ...]
+    used_range: bool
+
+
 @dataclass(slots=True, kw_only=True)
 class ChangeReader:
     """Runs the transactions of one client.
@@ -88,56 +98,107 @@ class ChangeReader:
 
     def transact(self, txn: Txn, deadline: Deadline) -> TxnResult:
         """See ``Store``. After an error, call ``end_watches``."""
-        known = max((area.read for area in self._areas.values()), default=0)  # this revision exists
-        for first in _followed(txn.success).values():
-            after = first.min_mod_revision - 1
-            if first.prefix not in self._areas and 0 < after <= known:
-                self._areas[first.prefix] = _Area(read=after, quiet=after + 1, seen=after)
-                self._watch(first.prefix, deadline)
+        self._watch_new_areas(txn.success, deadline)
+
         success = self._rewritten(txn.success)
         failure = self._rewritten(txn.failure)
         result = self.send(replace(txn, success=success, failure=failure), deadline)
-        asked, sent = (txn.success, success) if result.succeeded else (txn.failure, failure)
-        followed = _followed(asked)
-        revision = result.revision
-        unmarked = enumerate(sent[len(sent) - len(asked) :])
-        ran = [(followed.get(index), op) for index, op in unmarked if isinstance(op, (Range, Get))]
+        if result.succeeded:
+            requested_ops = txn.success
+            sent_ops = success
+        else:
+            requested_ops = txn.failure
+            sent_ops = failure
+
+        area_requests = _followed(requested_ops)
+        marker_count = len(sent_ops) - len(requested_ops)
+        sent_reads = [(index, op) for index, op in enumerate(sent_ops[marker_count:]) if isinstance(op, (Range, Get))]
         reads = []
-        done = []
-        for (wanted, op), entries in zip(ran, result.reads, strict=True):
-            if wanted is None:
-                reads.append(entries if isinstance(op, Get) else _without_markers(entries))
-                continue
-            area = self._areas.setdefault(wanted.prefix, _Area())
-            found: tuple[StoreEntry, ...] | None = entries
-            if isinstance(op, Get):
-                found = self._from_watch(area, wanted, entries[0].mod_revision if entries else 0, revision, deadline)
-            reads.append(self.read_at(self._ranged(wanted), revision, deadline) if found is None else found)
-            done.append((wanted, area, isinstance(op, Range) or found is None, reads[-1]))
-        for wanted, area, by_range, changed in done:  # only now, because the caller gets nothing after an error
-            area.read = revision
-            area.unasked = 0
-            if by_range:
-                area.seen = max(area.seen, revision)
-            while area.events and area.events[0].mod_revision <= revision:
-                area.events.popleft()
-            area.quiet = max([wanted.min_mod_revision, *(entry.mod_revision + 1 for entry in changed)])
-            if not changed and area.watch is None and wanted.min_mod_revision > 1:
-                self._watch(wanted.prefix, deadline)
-        if done:
-            for prefix in self._areas.keys() - {wanted.prefix for wanted in followed.values()}:
-                self._areas[prefix].unasked += 1
-                if self._areas[prefix].unasked >= MAX_UNASKED:
-                    self._areas[prefix].end_watch()
+        area_reads = []
+        for (index, op), entries in zip(sent_reads, result.reads, strict=True):
+            if index in area_requests:
+                area_read = self._read_area(area_requests[index], op, entries, result.revision, deadline)
+                area_reads.append(area_read)
+                reads.append(area_read.entries)
+            elif isinstance(op, Get):
+                reads.append(entries)
+            else:
+                reads.append(_without_markers(entries))
+
+        for area_read in area_reads:  # only now, because the caller gets nothing after an error
+            self._record_read(area_read, result.revision, deadline)
+        if area_reads:
+            self._close_idle_watches({request.prefix for request in area_requests.values()})
         return replace(result, reads=tuple(reads))
 
+    def _watch_new_areas(self, ops: tuple[Op, ...], deadline: Deadline) -> None:
+        """Start a watch for each area whose first read asks only for changes."""
+        known_revision = max((area.read for area in self._areas.values()), default=0)  # this revision exists
+        for request in _followed(ops).values():
+            after_revision = request.min_mod_revision - 1
+            if request.prefix not in self._areas and 0 < after_revision <= known_revision:
+                self._areas[request.prefix] = _Area(read=after_revision, quiet=after_revision + 1, seen=after_revision)
+                self._watch(request.prefix, deadline)
+
+    def _read_area(
+        self, request: Range, sent_op: Range | Get, entries: tuple[StoreEntry, ...], revision: int, deadline: Deadline
+    ) -> _AreaRead:
+        """Get the changes of an area from the reply, from its watch, or with another range request.
+
+        Args:
+            request: The caller's read of the area.
+            sent_op: What was sent in its place: a range, or a read of the area's marker.
+            entries: The result of ``sent_op``.
+            revision: The revision of the transaction.
+            deadline: The deadline of the transaction.
+        """
+        area = self._areas.setdefault(request.prefix, _Area())
+        if isinstance(sent_op, Range):
+            return _AreaRead(request, area, entries, used_range=True)
+
+        marker_revision = entries[0].mod_revision if entries else 0
+        changes = self._from_watch(area, request, marker_revision, revision, deadline)
+        if changes is not None:
+            return _AreaRead(request, area, changes, used_range=False)
+
+        changes = self.read_at(self._ranged(request), revision, deadline)
+        return _AreaRead(request, area, changes, used_range=True)
+
+    def _record_read(self, area_read: _AreaRead, revision: int, deadline: Deadline) -> None:
+        """Advance an area to the revision of a read, and start its watch if the read found no change."""
+        area = area_read.area
+        request = area_read.request
+        area.read = revision
+        area.unasked = 0
+        if area_read.used_range:
+            area.seen = max(area.seen, revision)
+        while area.events and area.events[0].mod_revision <= revision:
+            area.events.popleft()
+
+        area.quiet = request.min_mod_revision
+        if area_read.entries:
+            last_change = max(entry.mod_revision for entry in area_read.entries)
+            area.quiet = max(area.quiet, last_change + 1)
+        elif area.watch is None and request.min_mod_revision > 1:
+            self._watch(request.prefix, deadline)
+
+    def _close_idle_watches(self, read_prefixes: set[str]) -> None:
+        """Count a read of these areas, and close the watches of areas that too many reads in a row left out."""
+        for prefix in self._areas.keys() - read_prefixes:
+            area = self._areas[prefix]
+            area.unasked += 1
+            if area.unasked >= MAX_UNASKED:
+                area.end_watch()
+
     def _watch(self, prefix: str, deadline: Deadline) -> None:
+        area = self._areas[prefix]
         with contextlib.suppress(StoreError):  # the next read is a range then
-            self._areas[prefix].watch = self.open_watch(prefix, self._areas[prefix].seen, deadline)
+            area.watch = self.open_watch(prefix, area.seen, deadline)
 
     def watches(self) -> list[MemberConnection]:
         """Return the open connections. Any thread may call this."""
-        return [watch for area in list(self._areas.values()) if (watch := area.watch) is not None]
+        connections = [area.watch for area in list(self._areas.values())]
+        return [connection for connection in connections if connection is not None]
 
     def end_watches(self) -> None:
         for area in self._areas.values():
@@ -145,12 +206,17 @@ class ChangeReader:
 
     def _rewritten(self, ops: tuple[Op, ...]) -> tuple[Op, ...]:
         """Return the markers that these operations must put, and then one operation for each of them."""
-        sent = list(ops)
+        rewritten_ops = list(ops)
         for index, op in _followed(ops).items():
             area = self._areas.get(op.prefix)
-            has_watch = area is not None and area.watch is not None and op.min_mod_revision >= area.quiet
-            sent[index] = Get(key=_marker_of(op.prefix)) if has_watch else self._ranged(op)
-        return (*(Put(key=_marker_of(area), value="") for area in followed_areas(ops)), *sent)
+            can_use_watch = area is not None and area.watch is not None and op.min_mod_revision >= area.quiet
+            if can_use_watch:
+                rewritten_ops[index] = Get(key=_marker_of(op.prefix))
+            else:
+                rewritten_ops[index] = self._ranged(op)
+
+        marker_puts = [Put(key=_marker_of(prefix), value="") for prefix in followed_areas(ops)]
+        return (*marker_puts, *rewritten_ops)
 
     def _ranged(self, op: Range) -> Range:
         """Return the range that misses nothing that the watch still owes."""
@@ -164,24 +230,35 @@ class ChangeReader:
         self, area: _Area, wanted: Range, written: int, revision: int, deadline: Deadline
     ) -> tuple[StoreEntry, ...] | None:
         """Return the changes up to ``revision``, or None if the watch has failed. ``written``: that of the marker."""
+        half_remaining_ms = int(deadline.left_s() * 500)  # the other half is for the range request if the watch fails
         try:
-            self._receive(area, written, revision, Deadline(min(LATE_MS, int(deadline.left_s() * 500))))
+            self._receive(area, written, revision, Deadline(min(LATE_MS, half_remaining_ms)))
         except StoreError:
             area.end_watch()
             return None
-        newest = {event.key: event for event in area.events if event.mod_revision <= revision}
-        skipped = range(area.read + 1, wanted.min_mod_revision)
-        return tuple(e for _, e in sorted(newest.items()) if e.create_revision and e.mod_revision not in skipped)
+
+        newest_by_key = {event.key: event for event in area.events if event.mod_revision <= revision}
+        skipped_revisions = range(area.read + 1, wanted.min_mod_revision)
+        changes = []
+        for _, event in sorted(newest_by_key.items()):
+            is_deletion = event.create_revision == 0
+            if not is_deletion and event.mod_revision not in skipped_revisions:
+                changes.append(event)
+        return tuple(changes)
 
     def _receive(self, area: _Area, written: int, revision: int, deadline: Deadline) -> None:
         """Take in the events up to ``written``, and those up to ``revision`` that have arrived. Raises StoreError."""
         assert area.watch is not None
         while area.seen < written or (area.seen < revision and area.watch.has_news()):
-            line = area.watch.next_line(deadline if area.seen < written else Deadline(_LINE_MS))
-            if line is None and area.seen < written:
-                raise StoreUnavailable("the watch is late")
-            if line is None:
-                return
+            if area.seen < written:
+                line = area.watch.next_line(deadline)
+                if line is None:
+                    raise StoreUnavailable("timed out waiting for etcd watch events")
+            else:
+                line = area.watch.next_line(Deadline(_LINE_MS))
+                if line is None:
+                    return
+
             events = self.events_in(line)
             # A range may have brought them already, and a member that is behind may send older ones.
             area.events.extend([event for event in events if event.mod_revision > area.seen])
@@ -190,19 +267,21 @@ class ChangeReader:
 
 def _followed(ops: tuple[Op, ...]) -> dict[int, Range]:
     """Return, by position, the reads of whole areas that see the transaction's revision, because no write follows."""
-    found: dict[str, tuple[int, Range]] = {}
+    reads_by_area: dict[str, tuple[int, Range]] = {}
     for index, op in reversed(list(enumerate(ops))):
         if not isinstance(op, (Range, Get)):
             break
         if isinstance(op, Range) and is_followed(op.prefix):
-            found[op.prefix] = index, op
-    return dict(found.values())
+            reads_by_area[op.prefix] = index, op
+    return dict(reads_by_area.values())
 
 
 def _marker_of(area: str) -> str:
-    run, _, name = area[:-1].rpartition("/")
-    return f"{run}/{MARKERS}/{name}"
+    run_prefix, _, area_name = area[:-1].rpartition("/")
+    return f"{run_prefix}/{MARKERS}/{area_name}"
 
 
 def _without_markers(entries: tuple[StoreEntry, ...]) -> tuple[StoreEntry, ...]:
-    return tuple(e for e in entries if f"/{MARKERS}/" not in e.key or not area_of(e.key).endswith(f"/{MARKERS}/"))
+    folder = f"/{MARKERS}/"
+    # The substring test avoids the slower area lookup for most keys.
+    return tuple(entry for entry in entries if not (folder in entry.key and area_of(entry.key).endswith(folder)))

@@ -86,6 +86,7 @@ class EtcdStore:
         if self._signer is not None:
             txn = self._signer.sign(txn)
         check_txn(txn)
+
         deadline = Deadline(timeout_ms)
         with self._calls, self._guarded():
             self._look(deadline)
@@ -107,11 +108,13 @@ class EtcdStore:
                 self._drop_watch()
                 watch = _Watch(self._start_watch(prefixes, after, deadline), prefixes, after)
                 self._watch = watch
+
             try:
                 changed = watch.wait(after, deadline)
             except messages.TokenExpired as error:
                 self._login.forget()
                 raise StoreUnavailable(f"{self._name}: {error}") from error
+
             if not changed or watch.is_over:
                 self._drop_watch()
                 if self._connection is None:  # else ``endpoint`` names its member
@@ -126,9 +129,9 @@ class EtcdStore:
 
     def is_cut_off(self, *, timeout_ms: int) -> bool:
         """Only a majority of the members can work without those that can be reached."""
-        members = self._endpoints.members
-        endpoints = self._endpoints.now
-        return members - sum(reached(endpoints, timeout_ms)) > members // 2
+        member_count = self._endpoints.members
+        reachable_count = reached(self._endpoints.now, timeout_ms).count(True)
+        return member_count - reachable_count > member_count // 2
 
     def bye(self, *, timeout_ms: int) -> None:
         self.close()  # the cluster does not depend on its clients
@@ -150,31 +153,33 @@ class EtcdStore:
         return connection.local_address()
 
     def clone(self) -> EtcdStore:
-        other = EtcdStore(self.address, client_id=self._client_id, role=self._role, secret=self._secret)
-        other._endpoints = self._endpoints
-        other._login = self._login
-        other._member = self._member
-        other.cluster = self.cluster
-        return other
+        clone = EtcdStore(self.address, client_id=self._client_id, role=self._role, secret=self._secret)
+        clone._endpoints = self._endpoints
+        clone._login = self._login
+        clone._member = self._member
+        clone.cluster = self.cluster
+        return clone
 
     def follow(self, members: Sequence[KnownMember]) -> None:
         """Connect to these members from now on, also in all clones, if agents have started them.
 
         A member that was added counts before it has an endpoint: with it, others may have a majority without this host.
         """
-        found = tuple(endpoint for member in members for endpoint in member.endpoints)
-        is_same = set(found) == set(self.endpoints) and len(members) == self._endpoints.members
-        if found and not is_same and is_started_by_agents(members):
-            self._endpoints.now = found
+        endpoints = tuple(endpoint for member in members for endpoint in member.endpoints)
+        is_unchanged = set(endpoints) == set(self.endpoints) and len(members) == self._endpoints.members
+        if endpoints and not is_unchanged and is_started_by_agents(members):
+            self._endpoints.now = endpoints
             self._endpoints.members = len(members)
 
     def close(self) -> None:
         self._closed.set()
-        newest = self._newest
+        newest_connection = self._newest
         watch = self._watch
-        for connection in (newest, self._connection, watch.connection if watch else None, *self._changes.watches()):
+        watch_connection = None if watch is None else watch.connection
+        for connection in (newest_connection, self._connection, watch_connection, *self._changes.watches()):
             if connection is not None:
                 connection.abort()  # a call in another thread ends now and releases the lock
+
         with self._calls:
             self._drop_all()
 
@@ -210,8 +215,12 @@ class EtcdStore:
             self._grant(deadline)
             reply = self._ask("kv/txn", body, messages.TxnReply, deadline)
         self._check_cluster(reply.header)
-        ranges = (response.response_range for response in reply.responses)
-        reads = tuple(messages.entries(found.kvs, self._prefix) for found in ranges if found is not None)
+
+        reads = tuple(
+            messages.entries(response.response_range.kvs, self._prefix)
+            for response in reply.responses
+            if response.response_range is not None
+        )
         return TxnResult(succeeded=reply.succeeded, revision=reply.header.revision, reads=reads)
 
     def _read_at(self, op: Range, revision: int, deadline: Deadline) -> tuple[StoreEntry, ...]:
@@ -222,7 +231,8 @@ class EtcdStore:
 
     def _ask(self, path: str, body: bytes, kind: type[_T], deadline: Deadline) -> _T:
         """Send a request to one member and return its reply."""
-        return messages.decode(self._login.post(lambda: self._connected(deadline), path, body, deadline), kind)
+        reply_body = self._login.post(lambda: self._connected(deadline), path, body, deadline)
+        return messages.decode(reply_body, kind)
 
     def _connected(self, deadline: Deadline) -> MemberConnection:
         if self._connection is None or not self._connection.is_usable():
@@ -234,23 +244,27 @@ class EtcdStore:
         """Connect to the first member that can be reached. Each gets an equal share of the time left."""
         endpoints = self._endpoints.now
         errors: list[StoreError] = []
-        for tried in range(len(endpoints)):
+        for attempt in range(len(endpoints)):
             host, port = self.endpoint
-            share_s = deadline.must_left_s(f"{self._name}: no connection") / (len(endpoints) - tried)
+            remaining_s = deadline.must_left_s(f"{self._name}: no connection")
+            attempt_timeout_s = remaining_s / (len(endpoints) - attempt)
             connection = MemberConnection(host, port, self.address.etcd)
             self._newest = connection
             try:
                 self._check_open()
-                connection.open(Deadline(max(1, int(share_s * 1000))), self._closed)
+                connection.open(Deadline(max(1, int(attempt_timeout_s * 1000))), self._closed)
                 return connection
             except StoreUnavailable as error:
                 connection.close()
                 errors.append(error)
                 self._member += 1
-        text = "; ".join(dict.fromkeys(map(str, errors)))
+
+        unique_errors = dict.fromkeys(map(str, errors))
+        message = "; ".join(unique_errors)
+        if any(isinstance(error, StoreDenied) for error in errors):
+            raise StoreDenied(message)
         # Records in etcd outlive its members. So a refused connection does not mean here that they are lost.
-        denied = any(isinstance(error, StoreDenied) for error in errors)
-        raise (StoreDenied if denied else StoreUnavailable)(text)
+        raise StoreUnavailable(message)
 
     def _drop(self) -> None:
         if self._connection is not None:
@@ -273,29 +287,35 @@ class EtcdStore:
             self.cluster = header.cluster_id
             self._strangers.clear()
             return
+
         self._strangers.add(self.endpoint)
-        found = f"belongs to another cluster than before (id {header.cluster_id}, was {self.cluster})"
+        mismatch = f"now belongs to another cluster (id {header.cluster_id}, was {self.cluster})"
         if self._strangers.issuperset(self._endpoints.now):
             raise StoreLost(
-                f"{self._name}: each member {found}, so the run's records are not there: check the rendezvous endpoint"
+                f"{self._name}: every member {mismatch}, which does not have the run's records; check the rendezvous "
+                "endpoint"
             )
-        raise StoreUnavailable(f"{self._name}: the member at {self.endpoint[0]} port {self.endpoint[1]} {found}")
+
+        host, port = self.endpoint
+        raise StoreUnavailable(f"{self._name}: the member at {host} port {port} {mismatch}")
 
     # -- the lease of the run -----------------------------------------------------------------------------------------
 
     def _grant(self, deadline: Deadline) -> None:
-        keep_s = self.address.etcd.keep_s
-        body = msgspec.json.encode({"ID": self.address.lease_id, "TTL": keep_s})
+        ttl_s = self.address.etcd.keep_s
+        body = msgspec.json.encode({"ID": self.address.lease_id, "TTL": ttl_s})
         with contextlib.suppress(messages.AlreadyExists):  # another agent was faster
             self._ask("lease/grant", body, messages.LeaseReply, deadline)
-        self._renew_at_s = time.monotonic() + keep_s / _RENEWALS
+        self._renew_at_s = time.monotonic() + ttl_s / _RENEWALS
 
     def _renew(self, deadline: Deadline) -> None:
         """Renew the lease. A failure is ignored, because the next request tries again."""
         try:
             body = msgspec.json.encode({"ID": self.address.lease_id})
-            if left_s := self._ask("lease/keepalive", body, messages.KeepAliveReply, deadline).result.ttl:
-                self._renew_at_s = time.monotonic() + left_s / _RENEWALS
+            reply = self._ask("lease/keepalive", body, messages.KeepAliveReply, deadline)
+            ttl_s = reply.result.ttl
+            if ttl_s:
+                self._renew_at_s = time.monotonic() + ttl_s / _RENEWALS
             else:
                 self._grant(deadline)
         except StoreError:
@@ -306,12 +326,14 @@ class EtcdStore:
         failure is ignored, because the next request tries again."""
         if self._role == "agent" or time.monotonic() < self._endpoints.look_at_s:
             return
+
         try:
             reply = self._ask("cluster/member/list", b"{}", messages.MembersReply, deadline)
             self._check_cluster(reply.header)
         except StoreError:
             self._drop()
             return
+
         self._endpoints.look_at_s = time.monotonic() + _LOOK_S
         self.follow(reply.members)
 
@@ -320,7 +342,9 @@ class EtcdStore:
     def _start_watch(self, prefixes: tuple[str, ...], after: int, deadline: Deadline) -> MemberConnection:
         """Return a new connection that watches these prefixes for changes after the revision."""
         token = self._login.token(lambda: self._connected(deadline), deadline)
-        body = messages.watch_request(tuple(self._prefix + prefix for prefix in prefixes), first_revision=after + 1)
+        full_prefixes = tuple(self._prefix + prefix for prefix in prefixes)
+        body = messages.watch_request(full_prefixes, first_revision=after + 1)
+
         connection = self._connect(deadline)
         try:
             connection.watch("/v3/watch", body, deadline, token=token)
@@ -330,10 +354,10 @@ class EtcdStore:
         return connection
 
     def _events_in(self, line: bytes) -> tuple[StoreEntry, ...]:
-        news = messages.watch_news(line)
-        if news is None or news.header.cluster_id != self.cluster:
-            raise StoreUnavailable("the watch does not have the changes that were asked for")
-        return messages.entries([event.kv for event in news.events], self._prefix)
+        response = messages.watch_news(line)
+        if response is None or response.header.cluster_id != self.cluster:
+            raise StoreUnavailable("the etcd watch failed: its revisions were compacted, or another cluster answered")
+        return messages.entries([event.kv for event in response.events], self._prefix)
 
 
 @dataclass(slots=True)
@@ -361,9 +385,9 @@ class _Watch:
             line = self.connection.next_line(deadline)
             if line is None:
                 return False
-            news = messages.watch_news(line)
-            if news is None:  # old changes are forgotten, so there may be one
+            response = messages.watch_news(line)
+            if response is None:  # old changes are forgotten, so there may be one
                 self.is_over = True
                 return True
-            self.newest = max([self.newest, *(event.kv.mod_revision for event in news.events)])
+            self.newest = max([self.newest, *(event.kv.mod_revision for event in response.events)])
         return True

@@ -56,10 +56,10 @@ class MemberConnection(Connection):
         sock = self._connect(lookup(self._host, self._port, deadline, closed), deadline)
         if context is not None:
             self._deadline = deadline
-            with self._within(deadline, "no secure connection"):
-                secure = context.wrap_socket(sock, server_hostname=self._host, do_handshake_on_connect=False)
-                self._register(secure)
-                secure.do_handshake()
+            with self._within(deadline, "TLS handshake not completed"):
+                tls_sock = context.wrap_socket(sock, server_hostname=self._host, do_handshake_on_connect=False)
+                self._register(tls_sock)
+                tls_sock.do_handshake()
 
     def opened(self, deadline: Deadline, closed: threading.Event) -> MemberConnection:
         """Return this connection, opened again if it can not be used."""
@@ -76,28 +76,31 @@ class MemberConnection(Connection):
         response = http.client.HTTPResponse(cast(socket.socket, _Answer(self)), method="POST")
         try:
             response.begin()
-            answer = response.read(_MAX_ANSWER_BYTES)
+            response_body = response.read(_MAX_ANSWER_BYTES)
         except (http.client.RemoteDisconnected, http.client.IncompleteRead) as error:
             raise self._closed() from error
         except http.client.HTTPException as error:
             raise self._foreign(repr(error)) from error
+
         self._is_proven = True
         if not response.isclosed() or response.will_close:
             self.close()  # the rest, or the end of the connection, would be taken for the next answer
-        self._check(response.status, answer)
-        return answer
+        self._check(response.status, response_body)
+        return response_body
 
     def watch(self, path: str, body: bytes, deadline: Deadline, *, token: str | None = None) -> None:
         """Start a watch, whose messages ``next_line`` returns. Raises the errors of ``check_status`` too."""
         self._send("1.0", path, body, deadline, token)
-        while (end := self._received.find(b"\r\n\r\n")) < 0:
+        while (header_end := self._received.find(b"\r\n\r\n")) < 0:
             self._receive(deadline)
-        head = bytes(self._received[:end])
-        del self._received[: end + 4]
-        words = head.split(maxsplit=2)
-        if not head.startswith(b"HTTP/") or len(words) < 2 or not words[1].isdigit():
-            raise self._foreign(repr(head[:60]))
-        status = int(words[1])
+        header = bytes(self._received[:header_end])
+        del self._received[: header_end + 4]
+
+        fields = header.split(maxsplit=2)  # version, status, rest
+        if not header.startswith(b"HTTP/") or len(fields) < 2 or not fields[1].isdigit():
+            raise self._foreign(repr(header[:60]))
+
+        status = int(fields[1])
         if status != 200:
             with contextlib.suppress(StoreUnavailable):  # the member closes the connection after the body
                 while len(self._received) < _CHUNK_BYTES:
@@ -107,24 +110,25 @@ class MemberConnection(Connection):
     def next_line(self, deadline: Deadline) -> bytes | None:
         """Return the next line of a watch that is not empty, None if there is none in time."""
         while True:
-            while (end := self._received.find(b"\n")) < 0:
+            while (line_end := self._received.find(b"\n")) < 0:
                 if len(self._received) > _MAX_LINE_BYTES:
-                    raise self._foreign(f"a line of more than {_MAX_LINE_BYTES} bytes")
+                    raise self._foreign(f"it sent a line of more than {_MAX_LINE_BYTES} bytes")
                 try:
                     self._receive(deadline)
                 except StoreUnavailable:
                     if deadline.left_s() > 0:
                         raise
                     return None
-            line = bytes(self._received[:end])
-            del self._received[: end + 1]
+
+            line = bytes(self._received[:line_end])
+            del self._received[: line_end + 1]
             if line.strip():
                 return line
 
     def has_news(self) -> bool:
         """Return whether a watch has received something that ``next_line`` has not returned, or has ended."""
-        is_decrypted = isinstance(self._sock, ssl.SSLSocket) and self._sock.pending() > 0
-        return b"\n" in self._received or is_decrypted or not self._is_silent()
+        has_buffered_tls_data = isinstance(self._sock, ssl.SSLSocket) and self._sock.pending() > 0
+        return b"\n" in self._received or has_buffered_tls_data or not self._is_silent()
 
     def _is_silent(self) -> bool:
         assert self._sock is not None
@@ -152,13 +156,15 @@ class MemberConnection(Connection):
 
     def _send(self, version: str, path: str, body: bytes, deadline: Deadline, token: str | None) -> None:
         self._deadline = deadline
-        head = [f"POST {path} HTTP/{version}", f"Host: {joined(self._host, self._port)}"]
-        head += [f"Authorization: {token}"] if token is not None else []
+        header_lines = [f"POST {path} HTTP/{version}", f"Host: {joined(self._host, self._port)}"]
+        if token is not None:
+            header_lines.append(f"Authorization: {token}")
         # A member that has lost the others must end a watch, not stay silent.
-        head += ["Grpc-Metadata-hasleader: true", f"Content-Length: {len(body)}", "", ""]
+        header_lines += ["Grpc-Metadata-hasleader: true", f"Content-Length: {len(body)}", "", ""]
+
         with self._within(deadline, "request not sent") as sock:
             try:
-                sock.sendall("\r\n".join(head).encode() + body)
+                sock.sendall("\r\n".join(header_lines).encode() + body)
             except OSError:
                 # With TLS 1.3 a member refuses a client only after the handshake. Reading raises the reason.
                 if self._access.has_tls and not self._is_proven:
@@ -191,27 +197,31 @@ class MemberConnection(Connection):
     def _closed(self) -> StoreUnavailable:
         if not self._is_proven and self._uses_other_protocol():
             if self._access.has_tls:
-                fault = "does not use TLS: remove"
-            else:
-                fault = "needs TLS: give"
-            return StoreDenied(f"{self._name} {fault} etcd_ca_cert, etcd_cert and etcd_key")
+                return StoreDenied(
+                    f"{self._name} does not use TLS: remove etcd_ca_cert, etcd_cert and etcd_key from --rdzv-conf"
+                )
+            return StoreDenied(f"{self._name} needs TLS: set etcd_ca_cert, etcd_cert and etcd_key in --rdzv-conf")
+
         return StoreUnavailable(
-            f"{self._name}: the connection was closed before an answer: the member has ended, or another service uses "
-            "this port"
+            f"{self._name}: the connection was closed before an answer arrived; the etcd member exited, or another "
+            "service uses this port"
         )
 
     def _uses_other_protocol(self) -> bool:
         """Return whether the member answers with TLS if this client uses none, and the other way round. Members close
         such connections without a word."""
-        deadline = Deadline(min(_PROBE_MS, max(1, int(self._deadline.left_s() * 1000))))
+        remaining_ms = max(1, int(self._deadline.left_s() * 1000))
+        deadline = Deadline(min(_PROBE_MS, remaining_ms))
         with contextlib.suppress(StoreUnavailable, OSError):
             targets = lookup(self._host, self._port, deadline, threading.Event())
             with connect_any(targets, deadline, lambda _: None) as sock:
                 if self._access.has_tls:
                     sock.sendall(b"GET /version HTTP/1.0\r\n\r\n")
                     return sock.recv(5) == b"HTTP/"
+
                 context = ssl.create_default_context()
-                context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+                context.check_hostname = False
+                context.verify_mode = ssl.CERT_NONE
                 context.wrap_socket(sock).close()
                 return True
         return False
@@ -250,21 +260,24 @@ class Login:
 
     def post(self, connected: Callable[[], MemberConnection], path: str, body: bytes, deadline: Deadline) -> bytes:
         """Send a request and return the reply. ``connected`` returns a connection that can be used."""
-        for is_last in (False, True):
+        for is_last_attempt in (False, True):
             token = self.token(connected, deadline)
             try:
                 return connected().post(f"/v3/{path}", body, deadline, token=token)
             except (messages.TokenExpired, messages.LoginNeeded):
                 self.forget()
-                if is_last:
+                if is_last_attempt:
                     raise
         raise AssertionError("unreachable")
 
     def token(self, connected: Callable[[], MemberConnection], deadline: Deadline) -> str | None:
         """Return what the cluster has given for the password, None if there is no need for it."""
         user = self._access.user
-        if self._token is None and (user is not None or self._secret is not None):
-            body = msgspec.json.encode({"name": _ROOT if user is None else user, "password": self._password()})
+        has_credentials = user is not None or self._secret is not None
+        if self._token is None and has_credentials:
+            if user is None:
+                user = _ROOT
+            body = msgspec.json.encode({"name": user, "password": self._password()})
             try:
                 reply = connected().post("/v3/auth/authenticate", body, deadline)
                 self._token = messages.decode(reply, messages.LoginReply).token
@@ -282,7 +295,7 @@ class Login:
         try:
             return Path(self._access.password_file or "").read_text().rstrip("\r\n")
         except (OSError, UnicodeDecodeError) as error:
-            raise StoreDenied(f"etcd_password_file={self._access.password_file}: {error}") from error
+            raise StoreDenied(f"cannot read etcd_password_file={self._access.password_file}: {error}") from error
 
 
 def password_of(secret: Secret) -> str:
@@ -291,12 +304,13 @@ def password_of(secret: Secret) -> str:
 
 def ask_for_logins(post: Callable[[str, bytes], object], secret: Secret) -> None:
     """Let a cluster answer only clients that know the secret. Doing it again has no effect."""
-    for path, message in (
+    requests: tuple[tuple[str, dict[str, str]], ...] = (
         ("auth/user/add", {"name": _ROOT, "password": password_of(secret)}),
         ("auth/role/add", {"name": _ROOT}),
         ("auth/user/grant", {"user": _ROOT, "role": _ROOT}),
         ("auth/enable", {}),
-    ):
+    )
+    for path, message in requests:
         with contextlib.suppress(messages.AlreadyExists):  # another agent was faster
             post(path, msgspec.json.encode(message))
 
@@ -306,11 +320,12 @@ def tls_context(access: EtcdAccess) -> ssl.SSLContext:
     try:
         context = ssl.create_default_context(cafile=access.ca_cert)
     except OSError as error:
-        raise StoreDenied(f"etcd_ca_cert={access.ca_cert}: {error.strerror or error}") from error
+        raise StoreDenied(f"cannot load etcd_ca_cert={access.ca_cert}: {error.strerror or error}") from error
+
     if access.cert is not None:
         try:
             context.load_cert_chain(access.cert, access.key, password="")
         except OSError as error:
             files = f"etcd_cert={access.cert}, etcd_key={access.key}"
-            raise StoreDenied(f"{files}: {error.strerror or error}") from error
+            raise StoreDenied(f"cannot load {files}: {error.strerror or error}") from error
     return context

@@ -52,13 +52,14 @@ class KnownMember(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def endpoints(self) -> tuple[tuple[str, int], ...]:
         """Return where clients can connect."""
-        parts = map(urlsplit, self.client_urls)
-        return tuple((part.hostname, part.port) for part in parts if part.hostname and part.port)
+        urls = map(urlsplit, self.client_urls)
+        return tuple((url.hostname, url.port) for url in urls if url.hostname and url.port)
 
     @property
     def hosts(self) -> tuple[str, ...]:
         """Return where the member runs, also if it has not started."""
-        return tuple(host for url in self.peer_urls if (host := urlsplit(url).hostname))
+        hostnames = (urlsplit(url).hostname for url in self.peer_urls)
+        return tuple(hostname for hostname in hostnames if hostname)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -73,15 +74,17 @@ class Step:
 
 def member_addresses(endpoints: Sequence[tuple[str, int]]) -> tuple[MemberAddress, ...]:
     """Return an address for each endpoint. Its peer port is the next free one above the endpoint's port."""
-    taken = set(endpoints)
+    used_endpoints = set(endpoints)
     addresses = []
     for host, port in endpoints:
         peer_port = port + 1
-        while (host, peer_port) in taken:
+        while (host, peer_port) in used_endpoints:
             peer_port += 1
         if peer_port >= 1 << 16:
-            raise ConfigError(f"--rdzv-endpoint: no port above {port} is left on {host}; choose a lower one")
-        taken.add((host, peer_port))
+            raise ConfigError(
+                f"--rdzv-endpoint: no port above {port} is left on {host} for etcd peer traffic; choose a lower port"
+            )
+        used_endpoints.add((host, peer_port))
         addresses.append(MemberAddress(host=host, port=port, peer_port=peer_port))
     return tuple(addresses)
 
@@ -105,21 +108,26 @@ def next_step(
         if own is None:
             return None
         return Step(address=own, founds=True)
+
     address = own or spare
     if address is None or not is_started_by_agents(members):
         return None
-    before = next((member for member in members if address.peer_url in member.peer_urls), None)
-    if before is not None:  # one of the first members may start late, but only once. One that was added has no name yet
-        is_late = is_first and before.name and not before.client_urls
-        if is_late:
+
+    existing = next((member for member in members if address.peer_url in member.peer_urls), None)
+    if existing is not None:
+        # An initial member may start late, but only once. A member that was added later has no name yet.
+        is_late_initial_member = is_first and existing.name and not existing.client_urls
+        if is_late_initial_member:
             return Step(address=address, founds=True)
-        return Step(address=address, removed=before)
+        return Step(address=address, removed=existing)
+
     if len(members) < len(addresses):
         return Step(address=address)
-    gone = next((member for member in members if member.id in lost), None)
-    if gone is None:
+
+    lost_member = next((member for member in members if member.id in lost), None)
+    if lost_member is None:
         return None
-    return Step(address=address, removed=gone)
+    return Step(address=address, removed=lost_member)
 
 
 def is_started_by_agents(members: Sequence[KnownMember]) -> bool:
@@ -133,15 +141,19 @@ def is_complete(members: Sequence[KnownMember], addresses: Sequence[MemberAddres
 
 def initial_cluster(address: MemberAddress, members: Sequence[KnownMember]) -> str:
     """Return the members as etcd's option of this name wants them."""
-    names = {url: member.name or f"unnamed-{member.id}" for member in members for url in member.peer_urls}
-    return ",".join(f"{name}={url}" for url, name in {**names, address.peer_url: address.name}.items())
+    names_by_url = {}
+    for member in members:
+        for url in member.peer_urls:
+            names_by_url[url] = member.name or f"unnamed-{member.id}"
+    names_by_url[address.peer_url] = address.name
+    return ",".join(f"{name}={url}" for url, name in names_by_url.items())
 
 
 def founders(addresses: Sequence[MemberAddress]) -> tuple[KnownMember, ...]:
     """Return the first members. Raises ConfigError for two."""
     if len(addresses) == 2:
         raise ConfigError(
-            "--rdzv-endpoint: no etcd listens there, and the two hosts can not form a cluster that survives: when one "
-            "is lost, the other has no majority. Name three hosts, or use store_type=tcp with one"
+            "--rdzv-endpoint: no etcd is listening there, and two hosts cannot form a fault-tolerant etcd cluster: "
+            "if one fails, the other has no majority. List three hosts, or use store_type=tcp with one host"
         )
     return tuple(KnownMember(id=0, name=address.name, peer_urls=(address.peer_url,)) for address in addresses)

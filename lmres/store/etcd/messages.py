@@ -16,6 +16,9 @@ from lmres.store.etcd.members import KnownMember
 
 T = TypeVar("T")
 
+_GRPC_INVALID_ARGUMENT = 3
+_GRPC_PERMISSION_DENIED = 7
+
 
 # The client handles these errors. If one comes back at once, it is for its callers an outage as any other.
 
@@ -119,11 +122,17 @@ class _Failure(msgspec.Struct):
 def txn_request(txn: Txn, *, prefix: str, lease: int) -> bytes:
     """Return the body of a transaction. ``prefix`` comes before each key; what is written belongs to the lease."""
     compares = [
-        {"key": (prefix + each.key).encode(), "target": "MOD", "result": "EQUAL", "mod_revision": each.mod_revision}
-        for each in txn.compares
+        {
+            "key": (prefix + compare.key).encode(),
+            "target": "MOD",
+            "result": "EQUAL",
+            "mod_revision": compare.mod_revision,
+        }
+        for compare in txn.compares
     ]
-    branches = [[_op(op, prefix, lease) for op in branch] for branch in (txn.success, txn.failure)]
-    return msgspec.json.encode({"compare": compares, "success": branches[0], "failure": branches[1]})
+    success = [_op(op, prefix, lease) for op in txn.success]
+    failure = [_op(op, prefix, lease) for op in txn.failure]
+    return msgspec.json.encode({"compare": compares, "success": success, "failure": failure})
 
 
 def watch_request(prefixes: tuple[str, ...], *, first_revision: int) -> bytes:
@@ -134,13 +143,14 @@ def watch_request(prefixes: tuple[str, ...], *, first_revision: int) -> bytes:
 
 def range_request(op: Range, *, prefix: str, revision: int) -> bytes:
     """Return the body that reads a range as it was at this revision."""
-    return msgspec.json.encode({**_op(op, prefix, 0)["request_range"], "revision": revision})
+    request = _op(op, prefix, lease=0)["request_range"]
+    return msgspec.json.encode({**request, "revision": revision})
 
 
 def newest_request(prefix: str) -> bytes:
     """Return the body of a range that finds the key with this prefix that was changed last."""
-    only = {"limit": 1, "sort_target": "MOD", "sort_order": "DESCEND", "keys_only": True}
-    return msgspec.json.encode({**_keys_with(prefix), **only})
+    options = {"limit": 1, "sort_target": "MOD", "sort_order": "DESCEND", "keys_only": True}
+    return msgspec.json.encode({**_keys_with(prefix), **options})
 
 
 def _op(op: Op, prefix: str, lease: int) -> dict[str, dict[str, object]]:
@@ -159,10 +169,11 @@ def _op(op: Op, prefix: str, lease: int) -> dict[str, dict[str, object]]:
 
 def _keys_with(prefix: str) -> dict[str, object]:
     """Return the range of all keys with this prefix. UTF-8 never has a byte 255, so the last byte can be raised."""
-    first = prefix.encode()
-    if not first:
+    range_start = prefix.encode()
+    if not range_start:
         return {"key": b"\0", "range_end": b"\0"}  # all keys
-    return {"key": first, "range_end": first[:-1] + bytes([first[-1] + 1])}
+    range_end = range_start[:-1] + bytes([range_start[-1] + 1])
+    return {"key": range_start, "range_end": range_end}
 
 
 # -- replies ----------------------------------------------------------------------------------------------------------
@@ -173,17 +184,17 @@ def decode(body: bytes, kind: type[T]) -> T:
     try:
         return msgspec.json.decode(body, type=kind, strict=False)  # whole numbers come as text
     except (ValueError, RecursionError) as error:
-        raise StoreProtocolError(f"the reply {body[:60]!r} is not one of etcd: {error!s:.200}") from error
+        raise StoreProtocolError(f"the reply {body[:60]!r} is not a valid etcd response: {error!s:.200}") from error
 
 
 def entries(kvs: list[_KeyValue], prefix: str) -> tuple[StoreEntry, ...]:
     """Return the keys of a reply without the prefix, and their values.
 
     What is not text was written by others. It becomes text that is no record, and readers ignore it as such."""
-    skipped = len(prefix.encode())
+    prefix_length = len(prefix.encode())
     return tuple(
         StoreEntry(
-            key=kv.key[skipped:].decode(errors="replace"),
+            key=kv.key[prefix_length:].decode(errors="replace"),
             value=kv.value.decode(errors="replace"),
             create_revision=kv.create_revision,
             mod_revision=kv.mod_revision,
@@ -194,60 +205,66 @@ def entries(kvs: list[_KeyValue], prefix: str) -> tuple[StoreEntry, ...]:
 
 def watch_news(line: bytes) -> _WatchNews | None:
     """Return a message of a watch, None if the history is compacted. Raises StoreUnavailable if the watch has ended."""
-    news = decode(line, _WatchReply).result
-    if news is None:
-        raise StoreUnavailable(f"the watch has ended: {line[:200].decode(errors='replace')}")
-    if news.compact_revision:
+    response = decode(line, _WatchReply).result
+    if response is None:
+        raise StoreUnavailable(f"etcd closed the watch: {line[:200].decode(errors='replace')}")
+    if response.compact_revision:
         return None
-    if "permission" in news.cancel_reason or "token" in news.cancel_reason:
-        raise TokenExpired(news.cancel_reason)
-    if news.canceled:
-        raise StoreUnavailable(f"the watch has ended: {news.cancel_reason or 'no reason given'}")
-    return news
+    if "permission" in response.cancel_reason or "token" in response.cancel_reason:
+        raise TokenExpired(response.cancel_reason)
+    if response.canceled:
+        raise StoreUnavailable(f"etcd canceled the watch: {response.cancel_reason or 'no reason given'}")
+    return response
 
 
 def check_status(status: int, body: bytes) -> None:
     """Raise the error that a failed reply stands for. If it is StoreUnavailable, the outcome is unknown."""
     if status == 200:
         return
+
     try:
         failure = msgspec.json.decode(body, type=_Failure)
     except ValueError:
         raise _foreign(status, body) from None
-    text = (failure.message or failure.error).removeprefix("etcdserver: ")
-    if "invalid auth token" in text or "revision of auth store is old" in text:
-        raise TokenExpired(text)
-    if "authentication is not enabled" in text:
-        raise AuthDisabled(text)
-    if "lease not found" in text:
-        raise LeaseMissing(text)
-    if "already exists" in text:
-        raise AlreadyExists(text)
-    if "user name is empty" in text:
-        advice = "give etcd_user and etcd_password_file, or secret_file if agents have started it"
-        raise LoginNeeded(f"it needs a login: {advice}")
-    if "authentication failed" in text:
-        raise StoreDenied("it does not accept the login: check etcd_user and etcd_password_file")
-    if failure.code == 7:
-        raise StoreDenied(f"{text} for the keys below etcd_prefix: check etcd_user and etcd_password_file")
-    if "space exceeded" in text:
+
+    message = (failure.message or failure.error).removeprefix("etcdserver: ")
+    if "invalid auth token" in message or "revision of auth store is old" in message:
+        raise TokenExpired(message)
+    if "authentication is not enabled" in message:
+        raise AuthDisabled(message)
+    if "lease not found" in message:
+        raise LeaseMissing(message)
+    if "already exists" in message:
+        raise AlreadyExists(message)
+    if "user name is empty" in message:
+        raise LoginNeeded(
+            "authentication is required: set etcd_user and etcd_password_file, or secret_file if lmres started this "
+            "etcd cluster"
+        )
+    if "authentication failed" in message:
+        raise StoreDenied("authentication failed: check etcd_user and etcd_password_file")
+    if failure.code == _GRPC_PERMISSION_DENIED:
+        raise StoreDenied(f"{message} for the keys below etcd_prefix: check etcd_user and etcd_password_file")
+    if "space exceeded" in message:
         raise StoreUnavailable(
-            f"etcd has no space left ({text}): compact and defragment it, or raise its --quota-backend-bytes; then"
+            f"etcd has no space left ({message}): compact and defragment it, or raise its --quota-backend-bytes; then"
             " run: etcdctl alarm disarm"
         )
-    if failure.code == 3 or "larger than max" in text:
-        raise TxnRejected(f"etcd rejects the request: {text}")
-    raise StoreUnavailable(f"etcd can not answer now: {text}")
+    if failure.code == _GRPC_INVALID_ARGUMENT or "larger than max" in message:
+        raise TxnRejected(f"etcd rejected the request: {message}")
+    raise StoreUnavailable(f"etcd is currently unavailable: {message}")
 
 
 def _foreign(status: int, body: bytes) -> StoreError:
     if b"CommonName" in body:  # the gateway can not pass on such an identity, and etcd refuses to guess
         return StoreDenied(
-            "it has logins enabled, and then accepts requests of its JSON gateway only with a certificate without a "
-            "common name (CN): give such a one in etcd_cert"
+            "with authentication enabled, etcd's JSON gateway rejects client certificates that have a common name "
+            "(CN): set etcd_cert to a certificate without a common name"
         )
     if status in (404, 501):
         return StoreProtocolError(
-            "it has no etcd v3 API at /v3: etcd 3.4 or newer is needed, with its gRPC gateway enabled"
+            "the server has no etcd v3 API at /v3: etcd 3.4 or newer is needed, with its gRPC gateway enabled"
         )
-    return StoreProtocolError(f"it answers like another service (HTTP status {status}: {body[:60]!r})")
+    return StoreProtocolError(
+        f"unexpected response (HTTP status {status}: {body[:60]!r}); another service probably uses this port"
+    )

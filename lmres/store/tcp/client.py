@@ -69,13 +69,16 @@ class TcpStore:
     def wait(self, prefixes: tuple[str, ...], *, after_revision: int, timeout_ms: int) -> bool:
         """The result "nothing changed" comes up to 250 ms before the timeout (rule 4)."""
         check_wait(prefixes)
-        return self._call(wire.WaitRequest(prefixes=prefixes, after_revision=max(0, after_revision)), bool, timeout_ms)
+        request = wire.WaitRequest(prefixes=prefixes, after_revision=max(0, after_revision))
+        return self._call(request, bool, timeout_ms)
 
     def connect_probe(self, *, timeout_ms: int) -> None:
         self._call(wire.PingRequest(), bool, timeout_ms)
 
     def is_cut_off(self, *, timeout_ms: int) -> bool:
-        return not any(reached([(host, self._port) for host in self.addresses or (self._host,)], timeout_ms))
+        hosts = self.addresses or (self._host,)
+        endpoints = [(host, self._port) for host in hosts]
+        return not any(reached(endpoints, timeout_ms))
 
     def bye(self, *, timeout_ms: int) -> None:
         with contextlib.suppress(StoreError):  # the server does not depend on it
@@ -84,15 +87,17 @@ class TcpStore:
 
     def local_address(self) -> str | None:
         channel = self._channel
-        return None if channel is None else channel.local_address()
+        if channel is None:
+            return None
+        return channel.local_address()
 
     def clone(self) -> TcpStore:
         endpoint = (self._host, self._port)
         hello = self._hello
-        other = TcpStore(endpoint, client_id=hello.client_id, role=hello.role, secret=self._secret)
-        other.addresses = self.addresses
-        other.store_id = self.store_id
-        return other
+        clone = TcpStore(endpoint, client_id=hello.client_id, role=hello.role, secret=self._secret)
+        clone.addresses = self.addresses
+        clone.store_id = self.store_id
+        return clone
 
     def close(self) -> None:
         self._closed.set()
@@ -110,9 +115,12 @@ class TcpStore:
                 channel = self._connected(deadline)
                 self._next_id += 1
                 request.id = self._next_id
-                left_ms = int(deadline.must_left_s(f"{self._name}: no time left for a request") * 1000)
+
+                remaining_ms = int(deadline.must_left_s(f"{self._name}: request not sent") * 1000)
                 if isinstance(request, wire.WaitRequest):
-                    request.timeout_ms = left_ms - min(left_ms // 4, _MAX_WAIT_SLACK_MS)
+                    slack_ms = min(remaining_ms // 4, _MAX_WAIT_SLACK_MS)
+                    request.timeout_ms = remaining_ms - slack_ms
+
                 result = channel.request(request, deadline)
                 if not isinstance(result, kind):
                     raise StoreProtocolError(f"{self._name} sent an invalid reply: {result!r:.100}")
@@ -133,13 +141,14 @@ class TcpStore:
             raise StoreUnavailable(f"{self._name}: this connection is closed")
         if not is_new:
             return channel
+
         hosts = self.addresses or (self._host,)
         targets = [target for host in hosts for target in lookup(host, self._port, deadline, self._closed)]
         store_id = channel.open(targets, self._hello, deadline)
         if self.store_id is not None and self.store_id != store_id:
             raise StoreLost(
-                f"{self._name} is another process than before (id {store_id}, was {self.store_id}), so the run's "
-                "records are lost: start the run again"
+                f"{self._name} was replaced by another process (id {store_id}, was {self.store_id}), so the run's "
+                "records are lost; start the run again"
             )
         self.store_id = store_id
         return channel
@@ -168,7 +177,9 @@ class StoreChannel(Connection):
                 raise self._foreign(str(error)) from error
             except NotTrusted as error:
                 raise StoreProtocolError(f"{self._name}: {error}") from error
-        return self._exchange(wire.encode_frame(hello), wire.StoreWelcome, deadline).store_id
+
+        welcome = self._exchange(wire.encode_frame(hello), wire.StoreWelcome, deadline)
+        return welcome.store_id
 
     def request(self, request: wire.Request, deadline: Deadline) -> TxnResult | bool | None:
         """Send a request and return the result in its reply. The channel can still be used after TxnRejected."""
@@ -177,9 +188,10 @@ class StoreChannel(Connection):
             raise TxnRejected(
                 f"the request has {len(frame)} bytes, at most {wire.MAX_FRAME_BYTES} are allowed: split it"
             )
+
         reply = self._exchange(frame, wire.Reply, deadline)
         if reply.id != request.id or not self._frames.is_empty:
-            raise self._foreign(f"it sent a reply that is not that of request {request.id}")
+            raise self._foreign(f"its reply does not match request {request.id}")
         if reply.rejected is not None:
             raise TxnRejected(f"{self._name}: {reply.rejected}")
         return reply.ok
@@ -187,9 +199,10 @@ class StoreChannel(Connection):
     def _exchange(self, frame: bytes, kind: type[_T], deadline: Deadline) -> _T:
         def receive(_: int) -> bytes:
             with self._within(deadline, "no answer") as sock:
-                if data := sock.recv(_CHUNK_BYTES):
-                    return data
-                raise ConnectionError
+                data = sock.recv(_CHUNK_BYTES)
+                if not data:
+                    raise ConnectionError
+                return data
 
         with self._within(deadline, "request not sent") as sock:
             sock.sendall(frame)
@@ -201,11 +214,13 @@ class StoreChannel(Connection):
     def _failed(self, error: OSError, failure: str) -> StoreUnavailable:
         if not isinstance(error, ConnectionError):
             return super()._failed(error, failure)
-        why = "the store has ended, or another service uses this port"
-        return StoreUnavailable(f"{self._name}: the connection was closed before an answer: {why}")
+        return StoreUnavailable(
+            f"{self._name}: the connection was closed before an answer arrived; the store process exited, or another "
+            "service uses this port"
+        )
 
     def _foreign(self, observed: str) -> StoreProtocolError:
         return StoreProtocolError(
-            f"{self._name} is not a store of lmres: {observed}. Another service probably uses this port; "
+            f"{self._name} is not an lmres store: {observed}. Another service probably uses this port; "
             "check the rendezvous endpoint"
         )

@@ -19,7 +19,6 @@ Source of the semantics: etcd v3 API, KV.Txn and RangeRequest.min_mod_revision.
 from bisect import bisect_left, insort
 from collections import deque
 from collections.abc import Iterator
-from itertools import takewhile
 
 from lmres.store.api import (
     MAX_STORE_BYTES,
@@ -57,10 +56,17 @@ class StoreEngine:
     def apply(self, txn: Txn) -> TxnResult:
         """Run a transaction. Raises TxnRejected, without any change, if it breaks a limit."""
         check_txn(txn)
-        found = {c.key: self._entries[c.key].mod_revision for c in txn.compares if c.key in self._entries}
-        succeeded = all(found.get(c.key, 0) == c.mod_revision for c in txn.compares)
+
+        succeeded = True
+        for compare in txn.compares:
+            entry = self._entries.get(compare.key)
+            mod_revision = 0 if entry is None else entry.mod_revision
+            if mod_revision != compare.mod_revision:
+                succeeded = False
+                break
         branch = txn.success if succeeded else txn.failure
         self._check_room(branch)
+
         revision = self.revision + 1
         reads: list[tuple[StoreEntry, ...]] = []
         for op in branch:
@@ -68,7 +74,8 @@ class StoreEngine:
                 case Put():
                     self._put(op, revision)
                 case Delete():
-                    self._delete([op.key] if op.key in self._entries else [], revision)
+                    if op.key in self._entries:
+                        self._delete([op.key], revision)
                 case DeletePrefix():
                     self._delete(self._keys_with(op.prefix), revision)
                 case Range():
@@ -84,32 +91,43 @@ class StoreEngine:
             return False
         if after_revision < self._forgotten_revision:
             return True
-        if any(next(self._changes(prefix, after_revision + 1), None) is not None for prefix in prefixes):
-            return True
-        newer = takewhile(lambda deletion: deletion[0] > after_revision, reversed(self._deletions))
-        return any(key.startswith(prefixes) for _, key in newer)
+
+        for prefix in prefixes:
+            if next(self._changes(prefix, after_revision + 1), None) is not None:
+                return True
+
+        for revision, key in reversed(self._deletions):
+            if revision <= after_revision:
+                break
+            if key.startswith(prefixes):
+                return True
+        return False
 
     def _put(self, put: Put, revision: int) -> None:
         self.revision = revision
-        old = self._entries.pop(put.key, None)  # removed and inserted again, so that it is the newest
-        if old is None:
+        old_entry = self._entries.pop(put.key, None)  # removed and inserted again, so that it is the newest
+        if old_entry is None:
             insort(self._keys, put.key)
+            create_revision = revision
         else:
-            self._bytes -= entry_bytes(old.key, old.value)
+            self._bytes -= entry_bytes(old_entry.key, old_entry.value)
+            create_revision = old_entry.create_revision
         self._bytes += entry_bytes(put.key, put.value)
-        area = self._areas.setdefault(area_of(put.key), {})
-        area.pop(put.key, None)
-        created = revision if old is None else old.create_revision
-        entry = StoreEntry(key=put.key, value=put.value, create_revision=created, mod_revision=revision)
-        self._entries[put.key] = area[put.key] = entry
+
+        area_entries = self._areas.setdefault(area_of(put.key), {})
+        area_entries.pop(put.key, None)
+        entry = StoreEntry(key=put.key, value=put.value, create_revision=create_revision, mod_revision=revision)
+        self._entries[put.key] = entry
+        area_entries[put.key] = entry
 
     def _delete(self, keys: list[str], revision: int) -> None:
         """Delete keys that exist and are neighbours in key order."""
         if not keys:
             return
+
         self.revision = revision
-        first = bisect_left(self._keys, keys[0])
-        del self._keys[first : first + len(keys)]
+        start = bisect_left(self._keys, keys[0])
+        del self._keys[start : start + len(keys)]
         for key in keys:
             entry = self._entries.pop(key)
             area = area_of(key)
@@ -118,6 +136,7 @@ class StoreEngine:
                 del self._areas[area]
             self._bytes -= entry_bytes(entry.key, entry.value)
             self._deletions.append((revision, key))
+
         while len(self._deletions) > REMEMBERED_DELETIONS:
             self._forgotten_revision, _ = self._deletions.popleft()
 
@@ -126,33 +145,39 @@ class StoreEngine:
             entries = [self._entries[key] for key in self._keys_with(op.prefix)]
         else:
             entries = sorted(self._changes(op.prefix, op.min_mod_revision), key=lambda entry: entry.key)
+
         if 0 < op.limit < len(entries):  # those of one revision stay together
-            last = sorted(entry.mod_revision for entry in entries)[op.limit - 1]
-            entries = [entry for entry in entries if entry.mod_revision <= last]
+            revisions = sorted(entry.mod_revision for entry in entries)
+            last_revision = revisions[op.limit - 1]
+            entries = [entry for entry in entries if entry.mod_revision <= last_revision]
         return tuple(entries)
 
     def _changes(self, prefix: str, first_revision: int) -> Iterator[StoreEntry]:
         """Yield the entries with this prefix that changed at or after the revision, newest first."""
         area = area_of(prefix)
-        for entry in reversed((self._areas.get(area, {}) if area else self._entries).values()):
+        candidates = self._areas.get(area, {}) if area else self._entries
+        for entry in reversed(candidates.values()):
             if entry.mod_revision < first_revision:
                 return
             if entry.key.startswith(prefix):
                 yield entry
 
     def _keys_with(self, prefix: str) -> list[str]:
-        first = bisect_left(self._keys, prefix)
-        last = first
-        while last < len(self._keys) and self._keys[last].startswith(prefix):
-            last += 1
-        return self._keys[first:last]
+        start = bisect_left(self._keys, prefix)
+        end = start
+        while end < len(self._keys) and self._keys[end].startswith(prefix):
+            end += 1
+        return self._keys[start:end]
 
     def _check_room(self, branch: tuple[Op, ...]) -> None:
         new_bytes = self._bytes
         for op in branch:
             if isinstance(op, Put):
-                old = self._entries.get(op.key)
-                new_bytes += entry_bytes(op.key, op.value) - (0 if old is None else entry_bytes(old.key, old.value))
+                new_bytes += entry_bytes(op.key, op.value)
+                old_entry = self._entries.get(op.key)
+                if old_entry is not None:
+                    new_bytes -= entry_bytes(old_entry.key, old_entry.value)
+
         if new_bytes > self._max_bytes and new_bytes > self._bytes:
             raise TxnRejected(
                 f"the store would hold {new_bytes} bytes, at most {self._max_bytes} are allowed: delete keys first"

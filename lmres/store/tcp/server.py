@@ -48,6 +48,7 @@ _CALM_TICK_S = 0.8
 """The tick while all agents are connected. It is longer because each tick takes processor time from the training."""
 _STOPPED_S = 1.0
 _HELLO_MS = 5_000
+_MAX_WAIT_MS = 24 * 60 * 60 * 1000
 SETTLE_MS = 100
 
 
@@ -93,15 +94,21 @@ class Lifetime:
         self._connections[client_id] -= 1
         if self._connections[client_id]:
             return
+
         del self._connections[client_id]
-        self._expected_ms[client_id] = SETTLE_MS if client_id in self._bye else self._linger_ms
+        if client_id in self._bye:
+            self._expected_ms[client_id] = SETTLE_MS
+        else:
+            self._expected_ms[client_id] = self._linger_ms
         self._bye.discard(client_id)
 
     def passed(self, ran_ms: int) -> None:
         """Record that the server ran for this long and could have received messages."""
         self._first_agent_ms = max(0, self._first_agent_ms - ran_ms)
         self._expected_ms = {
-            client_id: left_ms - ran_ms for client_id, left_ms in self._expected_ms.items() if left_ms > ran_ms
+            client_id: remaining_ms - ran_ms
+            for client_id, remaining_ms in self._expected_ms.items()
+            if remaining_ms > ran_ms
         }
 
     @property
@@ -136,19 +143,23 @@ class StoreServer:
         """Serve until no agent needs the store any more, or ``end`` is called."""
         loop = asyncio.get_running_loop()
         log = self.log
-        loop.set_exception_handler(lambda _, context: log(f"event loop: {context.get('message')}"))
+        loop.set_exception_handler(lambda _, context: log(f"event loop error: {context.get('message')}"))
         server = await loop.create_server(lambda: ClientConnection(self), sock=listener, backlog=LISTEN_BACKLOG)
-        log(f"store {self.store_id} listens on {listener.getsockname()[:2]}, process {os.getpid()}")
+        host_and_port = listener.getsockname()[:2]
+        log(f"store {self.store_id} is listening on {host_and_port}, process {os.getpid()}")
+
         self._counted_s = loop.time()
         while not (self.lifetime.over or self._is_ended):
+            tick_s = _CALM_TICK_S if self.lifetime.is_calm else _TICK_S
             with contextlib.suppress(asyncio.TimeoutError):
-                await asyncio.wait_for(self._agent_left.wait(), _CALM_TICK_S if self.lifetime.is_calm else _TICK_S)
+                await asyncio.wait_for(self._agent_left.wait(), tick_s)
             self._agent_left.clear()
             self._count_time()
+
         server.close()
         for connection in list(self.connections):
             connection.transport.abort()
-        log(f"store {self.store_id} ends at revision {self.engine.revision}, because no agent is left")
+        log(f"store {self.store_id} is shutting down at revision {self.engine.revision}, because no agent is left")
 
     def end(self) -> None:
         self._is_ended = True
@@ -157,15 +168,17 @@ class StoreServer:
     def _count_time(self) -> None:
         """Report the running time since the last call to the lifetime table and to all connections."""
         now_s = asyncio.get_running_loop().time()
-        # A very long time means that the process was stopped (rule 4).
-        if now_s - self._counted_s < _STOPPED_S:
-            ran_ms = round((now_s - self._counted_s) * 1000)
-        else:
-            ran_ms = 0
+        elapsed_s = now_s - self._counted_s
         self._counted_s = now_s
-        self.lifetime.passed(ran_ms)
+        # A very long time means that the process was stopped (rule 4).
+        if elapsed_s < _STOPPED_S:
+            elapsed_ms = round(elapsed_s * 1000)
+        else:
+            elapsed_ms = 0
+
+        self.lifetime.passed(elapsed_ms)
         for connection in list(self.connections):
-            connection.passed(ran_ms)
+            connection.passed(elapsed_ms)
 
     def agent_left(self, client_id: str) -> None:
         """Record that a connection of this agent was closed."""
@@ -175,10 +188,15 @@ class StoreServer:
 
     def wake(self, before: int, ops: tuple[Op, ...]) -> None:
         """Answer the waits that these operations affect. They ran after revision ``before``."""
-        areas = {"", *(area_of(op.key) for op in ops if isinstance(op, (Put, Delete)))}
         if any(isinstance(op, DeletePrefix) for op in ops):
             areas = set(self.parked)
-        for connection in [each for area in areas for each in self.parked.get(area, ())]:
+        else:
+            areas = {""}
+            areas.update(area_of(op.key) for op in ops if isinstance(op, (Put, Delete)))
+
+        # Collect the connections first, because waking one removes it from its sets.
+        waiting = [connection for area in areas for connection in self.parked.get(area, ())]
+        for connection in waiting:
             connection.wake(before)
 
 
@@ -207,8 +225,12 @@ class ClientConnection(asyncio.Protocol):
         assert isinstance(transport, asyncio.Transport)
         self.transport = transport
         self._server.connections.add(self)
+
         peer = transport.get_extra_info("peername")
-        self._peer = f"{peer[0]}:{peer[1]}" if peer else "?"
+        if peer:
+            host, port = peer[:2]
+            self._peer = f"{host}:{port}"
+
         with contextlib.suppress(OSError):  # the client may be gone already
             keep_alive(transport.get_extra_info("socket"))
         if len(self._server.connections) > MAX_CONNECTIONS:
@@ -248,19 +270,26 @@ class ClientConnection(asyncio.Protocol):
         too long."""
         self._age_ms += ran_ms
         if not self._is_welcome and self._age_ms > _HELLO_MS:
-            self._drop(f"no hello in {_HELLO_MS} ms")
+            self._drop(f"the client sent no hello message within {_HELLO_MS} ms")
         elif self._blocked:
-            unread = self.transport.get_write_buffer_size()
-            self._stalled_ms = 0 if unread < self._unread_bytes else self._stalled_ms + ran_ms
-            self._unread_bytes = unread
+            unread_bytes = self.transport.get_write_buffer_size()
+            if unread_bytes < self._unread_bytes:
+                self._stalled_ms = 0
+            else:
+                self._stalled_ms += ran_ms
+            self._unread_bytes = unread_bytes
+
             if self._stalled_ms > self._server.options.stall_ms:
-                self._drop(f"{unread} bytes left unread for {self._stalled_ms} ms")
+                self._drop(f"the client stopped reading ({unread_bytes} bytes left unread for {self._stalled_ms} ms)")
 
     # -- requests
 
     def _read_frames(self) -> None:
         try:
-            while not self._blocked and (body := self._frames.next()) is not None:
+            while not self._blocked:
+                body = self._frames.next()
+                if body is None:
+                    break
                 if self._is_welcome:
                     self._handle(wire.decode_body(body, wire.Request))
                 else:
@@ -278,15 +307,17 @@ class ClientConnection(asyncio.Protocol):
 
     def _handle(self, request: wire.Request) -> None:
         if self._wait is not None:
-            raise RecordError("it sent a request before its last one was answered")
+            raise RecordError("the client sent a request before its last one was answered")
+
         try:
             match request:
                 case wire.TxnRequest():
-                    before = self._server.engine.revision
+                    previous_revision = self._server.engine.revision
                     result = self._server.engine.apply(request.txn)
                     self._reply(request.id, result)
-                    if result.revision != before:
-                        self._server.wake(before, request.txn.success if result.succeeded else request.txn.failure)
+                    if result.revision != previous_revision:
+                        executed_ops = request.txn.success if result.succeeded else request.txn.failure
+                        self._server.wake(previous_revision, executed_ops)
                 case wire.WaitRequest():
                     check_wait(request.prefixes)
                     self._park(request)
@@ -303,17 +334,18 @@ class ClientConnection(asyncio.Protocol):
         if self._server.engine.changed_since(request.prefixes, request.after_revision):
             self._reply(request.id, True)
             return
+
         self._wait = request
         for prefix in request.prefixes:
             self._server.parked.setdefault(area_of(prefix), set()).add(self)
-        delay_s = min(request.timeout_ms, 86_400_000) / 1000
+        delay_s = min(request.timeout_ms, _MAX_WAIT_MS) / 1000
         self._wait_timer = asyncio.get_running_loop().call_later(delay_s, self._end_wait, False)
 
     def wake(self, before: int) -> None:
         """End the waiting request if a change after revision ``before`` affects it."""
         if self._wait is not None:
-            after = max(self._wait.after_revision, before)
-            if self._server.engine.changed_since(self._wait.prefixes, after):
+            after_revision = max(self._wait.after_revision, before)
+            if self._server.engine.changed_since(self._wait.prefixes, after_revision):
                 self._end_wait(True)
 
     def _end_wait(self, changed: bool) -> None:
@@ -322,12 +354,14 @@ class ClientConnection(asyncio.Protocol):
         self._unpark()
 
     def _unpark(self) -> None:
-        parked = self._server.parked
-        for area in set(map(area_of, self._wait.prefixes if self._wait is not None else ())):
-            parked[area].discard(self)
-            if not parked[area]:
-                del parked[area]
-        self._wait = None
+        if self._wait is not None:
+            waiters = self._server.parked
+            for area in set(map(area_of, self._wait.prefixes)):
+                waiters[area].discard(self)
+                if not waiters[area]:
+                    del waiters[area]
+            self._wait = None
+
         if self._wait_timer is not None:
             self._wait_timer.cancel()
             self._wait_timer = None
@@ -337,8 +371,8 @@ class ClientConnection(asyncio.Protocol):
     def _reply(self, request_id: int, result: TxnResult | bool) -> None:
         frame = wire.encode_frame(wire.Reply(id=request_id, ok=result))
         if len(frame) > wire.MAX_FRAME_BYTES:
-            text = f"the reply has {len(frame)} bytes, at most {wire.MAX_FRAME_BYTES} are allowed: read less at once"
-            frame = wire.encode_frame(wire.Reply(id=request_id, rejected=text))
+            reason = f"the reply has {len(frame)} bytes, at most {wire.MAX_FRAME_BYTES} are allowed: read less at once"
+            frame = wire.encode_frame(wire.Reply(id=request_id, rejected=reason))
         self.transport.write(frame)
 
     def _drop(self, reason: str, *, last_words: bytes = b"") -> None:
@@ -359,14 +393,15 @@ def bind_endpoint(addresses: Sequence[str], port: int, *, is_public: bool = Fals
     all.
     """
     if is_public:
-        parsed = []
+        ip_addresses = []
     else:
-        parsed = [ipaddress.ip_address(address.partition("%")[0]) for address in addresses]
+        ip_addresses = [ipaddress.ip_address(address.partition("%")[0]) for address in addresses]
+
     try:
-        if parsed and all(address.is_loopback for address in parsed):
-            first = min(parsed, key=lambda address: (address.version, address))
-            family = socket.AF_INET if first.version == 4 else socket.AF_INET6
-            return socket.create_server((str(first), port), family=family, backlog=LISTEN_BACKLOG)
+        if ip_addresses and all(address.is_loopback for address in ip_addresses):
+            loopback = min(ip_addresses, key=lambda address: (address.version, address))
+            family = socket.AF_INET if loopback.version == 4 else socket.AF_INET6
+            return socket.create_server((str(loopback), port), family=family, backlog=LISTEN_BACKLOG)
         if socket.has_dualstack_ipv6():
             return socket.create_server(("", port), family=socket.AF_INET6, dualstack_ipv6=True, backlog=LISTEN_BACKLOG)
         return socket.create_server(("", port), backlog=LISTEN_BACKLOG)
@@ -400,8 +435,10 @@ def start_server(listener: socket.socket, *, log_path: Path, **options: int | st
 
 def main(argv: list[str]) -> None:
     """Run the server. ``argv``: the listening socket, and the options as JSON (see ``start_server``)."""
-    listener = begin(int(argv[0]), files=MAX_CONNECTIONS + 64)
-    asyncio.run(StoreServer(ServerOptions(**json.loads(argv[1]))).serve(listener))
+    listener_fd = int(argv[0])
+    listener = begin(listener_fd, files=MAX_CONNECTIONS + 64)
+    options = ServerOptions(**json.loads(argv[1]))
+    asyncio.run(StoreServer(options).serve(listener))
 
 
 if __name__ == "__main__":

@@ -62,7 +62,7 @@ class MemberLifetime:
 
     def __post_init__(self) -> None:
         self._wait_ms = 0 if self.founds else self.silent_ms
-        self._reason = "its agent ended before the run began"
+        self._reason = "its agent exited before the run started"
         self._has_begun = not self.founds
         self._newest = 0
         self._unchanged_ms = 0
@@ -77,24 +77,27 @@ class MemberLifetime:
             self._unchanged_ms = 0
             self._unread_ms = 0
             return
+
         self._has_begun = True
         if newest is None:
             self._unread_ms += passed_ms
             if self._unread_ms >= self.cut_off_ms:
-                self.end = f"the other members were out of reach for {self._unread_ms // 1000} s"
+                self.end = f"the other members were unreachable for {self._unread_ms // 1000} s"
             if self._unchanged_ms < self._wait_ms:
                 return
         else:
             self._unread_ms = 0
+
         if newest is not None and newest != self._newest:
             if newest:
                 self._wait_ms = self.silent_ms
-                self._reason = f"no agent was heard for {self.silent_ms // 1000} s"
+                self._reason = f"no agent sent a heartbeat for {self.silent_ms // 1000} s"
             else:
                 self._wait_ms = 0
                 self._reason = "the run is over"
             self._newest = newest
             self._unchanged_ms = 0
+
         if self.has_heartbeats or not newest:
             self._unchanged_ms += passed_ms
         if self._unchanged_ms >= self._wait_ms + SETTLE_MS:
@@ -117,11 +120,14 @@ class SidecarSettings(msgspec.Struct, frozen=True, kw_only=True):
 
 def main(argv: list[str]) -> None:
     """Run one member. ``argv``: the socket that claims the endpoint, and the settings as JSON."""
-    claim = begin(int(argv[0]), files=_MAX_FILES)
+    claim_fd = int(argv[0])
+    claim = begin(claim_fd, files=_MAX_FILES)
     settings = msgspec.json.decode(argv[1], type=SidecarSettings)
+
     signals: list[int] = []
-    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT):  # etcd most likely gets them too
-        signal.signal(number, lambda number, _: signals.append(number))
+    for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT):  # etcd most likely gets them too
+        signal.signal(signum, lambda signum, _: signals.append(signum))
+
     shutil.rmtree(settings.data, ignore_errors=True)
     try:
         for _ in range(_MOST_STARTS):
@@ -142,9 +148,12 @@ def _run(settings: SidecarSettings, signals: list[int]) -> bool:
         env=member_environment(os.environ),
         preexec_fn=lambda: prctl(PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0),  # noqa: PLW1509 (no threads here)
     )
+
     try:
-        log(f"the member ends: {_watch(member, settings, signals)}")
-        return bool(signals) or (member.returncode or 0) < 0
+        reason = _watch(member, settings, signals)
+        log(f"stopping the etcd member: {reason}")
+        was_killed = member.returncode is not None and member.returncode < 0
+        return bool(signals) or was_killed
     finally:
         if signals:  # it would take seconds to end by itself, and is needed at once
             signals.clear()
@@ -160,44 +169,50 @@ def _run(settings: SidecarSettings, signals: list[int]) -> bool:
 def member_environment(environ: Mapping[str, str]) -> dict[str, str]:
     """Return the environment of a member. etcd reads options from it, and would send what members tell each other
     through a proxy. On some processors etcd 3.4 runs only if the user has set ETCD_UNSUPPORTED_ARCH."""
-    return {
-        name: value
-        for name, value in environ.items()
-        if name == "ETCD_UNSUPPORTED_ARCH" or not (name.startswith("ETCD_") or name.lower().endswith("_proxy"))
-    }
+    environment = {}
+    for name, value in environ.items():
+        is_etcd_option = name.startswith("ETCD_") and name != "ETCD_UNSUPPORTED_ARCH"
+        is_proxy_setting = name.lower().endswith("_proxy")
+        if not is_etcd_option and not is_proxy_setting:
+            environment[name] = value
+    return environment
 
 
 def _watch(member: subprocess.Popen[bytes], settings: SidecarSettings, signals: list[int]) -> str:
     """Wait until the member must end or has ended, and return why."""
     login = Login(EtcdAccess(), read_secret(settings.secret_file))
     connection = MemberConnection(settings.host, settings.port, EtcdAccess())
-    never = threading.Event()
+    never_closed = threading.Event()
     lifetime = settings.lifetime
-    before = time.monotonic()
+    last_poll_s = time.monotonic()
     has_records = False
+
     while not lifetime.end:
         time.sleep(_POLL_S)
         trim_log()  # the member writes there too
         if member.poll() is not None:
-            return f"it exited with code {member.returncode}"
+            return f"the etcd process exited with code {member.returncode}"
         if signals:
-            return f"this host's processes got signal {signals[0]}"
-        newest = None
+            return f"received signal {signals[0]}"
+
+        newest_revision = None
         deadline = Deadline(_REQUEST_MS)
-        connected = partial(connection.opened, deadline, never)
+        get_connection = partial(connection.opened, deadline, never_closed)
         try:
-            reply = login.post(connected, "kv/range", newest_request(settings.prefix), deadline)
-            newest = max((kv.mod_revision for kv in decode(reply, RangeReply).kvs), default=0)
+            reply = login.post(get_connection, "kv/range", newest_request(settings.prefix), deadline)
+            newest_revision = max((kv.mod_revision for kv in decode(reply, RangeReply).kvs), default=0)
         except StoreError:
             connection.close()
-        if newest and not has_records:
+        if newest_revision and not has_records:
             has_records = True
-            log("the member has the records of a run, and ends when they are deleted")
-        now = time.monotonic()
+            log("the etcd member now holds the run's records, and will stop when they are deleted")
+
+        now_s = time.monotonic()
         # A longer time was spent stopped, together with the agents of this host.
-        passed_s = min(now - before, _POLL_S + _REQUEST_MS / 1000 + 1)
-        lifetime.observe(newest, round(passed_s * 1000), has_agent=os.getppid() == settings.agent)
-        before = now
+        elapsed_s = min(now_s - last_poll_s, _POLL_S + _REQUEST_MS / 1000 + 1)
+        is_agent_alive = os.getppid() == settings.agent
+        lifetime.observe(newest_revision, round(elapsed_s * 1000), has_agent=is_agent_alive)
+        last_poll_s = now_s
     return lifetime.end
 
 

@@ -110,25 +110,26 @@ class MemberSupervisor:
         self._over.set()
 
     def _run(self) -> None:
-        pause_s = max(LOOK_S, self.max_nodes / AGENTS_PER_LOOK_S)
+        interval_s = max(LOOK_S, self.max_nodes / AGENTS_PER_LOOK_S)
         failures = 0
-        while not self._over.wait(pause_s):
+        while not self._over.wait(interval_s):
             try:
                 self.look()
                 failures = 0
             except (LmresError, OSError) as error:  # the run goes on with the members that there are
                 failures += 1
                 if failures == SAY_AFTER_FAILURES:
-                    log.warning("this host can not replace a lost member of the store, and keeps trying: %s", error)
+                    log.warning("failed to replace a lost etcd member from this host; still retrying: %s", error)
 
     def look(self) -> None:
         """Look at the members once, and start one here if that is needed. Raises ConfigError if this host can not."""
         if self._sidecar is not None and self._sidecar.poll() is not None:
             self._sidecar = None
-            log.warning("the member of the store on this host has ended, and %s says why", self.state_dir / LOG)
+            log.warning("the etcd member on this host exited; see %s for the reason", self.state_dir / LOG)
         is_running = self._sidecar is not None
         if is_running and self._address is None:
             return
+
         members = self._members()
         if members is not None:
             self.store.follow(members)
@@ -137,29 +138,45 @@ class MemberSupervisor:
                 self._new_secret = None
         elif self._address is not None:
             return  # the cluster is away. A new one would not have the run's records
+
         if is_running or self.is_host is False or time.monotonic() * 1000 < self._retry.due_ms:
             return
-        lost = [member.id for member in members or () if self._probe_lost(member)]
-        if members is not None and is_complete(members, self._planned) and not lost:
-            return
+
+        lost_ids = []
+        if members is not None:
+            lost_ids = [member.id for member in members if self._probe_lost(member)]
+            if is_complete(members, self._planned) and not lost_ids:
+                return
+        self._fill_vacancy(members, lost_ids)
+
+    def _fill_vacancy(self, members: Sequence[KnownMember] | None, lost_ids: Sequence[int]) -> None:
+        """Claim an address on this host, and start a member there if the cluster needs one."""
         with contextlib.ExitStack() as claims:
-            own = _claim_free([address for address in self._planned if _is_here(address.host)], claims)
-            spare = None
-            if own is None and self._address is not None and members and not have_one_here(members, lost):
-                first = self._planned[0].port
-                ports = range(first, min(first + 2 * SPARE_PORTS, 65_535), 2)
-                spare = _claim_free([MemberAddress(host=self._address, port=p, peer_port=p + 1) for p in ports], claims)
-            step = next_step(
+            local_addresses = [address for address in self._planned if _is_here(address.host)]
+            claimed = _claim_free(local_addresses, claims)
+            needs_spare = claimed is None
+            if needs_spare and self._address is not None and members and not have_one_here(members, lost_ids):
+                claimed = _claim_free(self._spare_addresses(self._address), claims)
+            if claimed is None:
+                return
+
+            address, claim = claimed
+            action = next_step(
                 self._planned,
-                own=own and own[0],
-                spare=spare and spare[0],
+                own=None if needs_spare else address,
+                spare=address if needs_spare else None,
                 members=members,
-                lost=lost,
+                lost=lost_ids,
                 is_first=not self._retry.starts,
             )
-            claimed = own or spare
-            if step is not None and claimed is not None:
-                self._carry_out(step, members or (), claimed[1])
+            if action is not None:
+                self._carry_out(action, members or (), claim)
+
+    def _spare_addresses(self, host: str) -> list[MemberAddress]:
+        """Return the addresses at which this host may replace the member of another host."""
+        first_port = self._planned[0].port
+        end_port = min(first_port + 2 * SPARE_PORTS, 65_535)
+        return [MemberAddress(host=host, port=port, peer_port=port + 1) for port in range(first_port, end_port, 2)]
 
     # -- what there is ------------------------------------------------------------------------------------------------
 
@@ -172,36 +189,39 @@ class MemberSupervisor:
 
     def _change(self, what: str, message: dict[str, object]) -> tuple[KnownMember, ...]:
         """Add or remove a member, and return the members."""
-        return decode(self._send(f"cluster/member/{what}", msgspec.json.encode(message)), MembersReply).members
+        reply = self._send(f"cluster/member/{what}", msgspec.json.encode(message))
+        return decode(reply, MembersReply).members
 
     def _send(self, path: str, body: bytes, timeout_ms: int = CHANGE_MS) -> bytes:
         """Send a request to the first member that answers and belongs to this run."""
         deadline = Deadline(timeout_ms)
         endpoints = self.store.endpoints
-        problem = ""
+        last_error = ""
         for index, (host, port) in enumerate(endpoints):
-            share = Deadline(max(1, int(deadline.left_s() * 1000 / (len(endpoints) - index))))
+            attempt_timeout_ms = int(deadline.left_s() * 1000 / (len(endpoints) - index))
+            attempt_deadline = Deadline(max(1, attempt_timeout_ms))
             try:
-                with contextlib.closing(MemberConnection(host, port, EtcdAccess())) as member:
-                    found = self._post(member, LIST, b"{}", share)
-                    if self.store.cluster not in ("", decode(found, MembersReply).header.cluster_id):
+                with contextlib.closing(MemberConnection(host, port, EtcdAccess())) as connection:
+                    list_reply = self._post(connection, LIST, b"{}", attempt_deadline)
+                    cluster_id = decode(list_reply, MembersReply).header.cluster_id
+                    if self.store.cluster not in ("", cluster_id):
                         # Of another run, on a host that was lost.
-                        raise StoreUnavailable(f"etcd at {host} port {port} belongs to another cluster than before")
+                        raise StoreUnavailable(f"etcd at {host} port {port} now belongs to another cluster")
                     if path == LIST:
-                        return found
-                    return self._post(member, path, body, share)
+                        return list_reply
+                    return self._post(connection, path, body, attempt_deadline)
             except AlreadyExists:
                 raise
             except StoreError as error:
-                problem = str(error)
-        raise StoreUnavailable(problem)
+                last_error = str(error)
+        raise StoreUnavailable(last_error)
 
     def _post(self, member: MemberConnection, path: str, body: bytes, deadline: Deadline) -> bytes:
         return self._login.post(partial(member.opened, deadline, self._over), path, body, deadline)
 
     def _probe_lost(self, member: KnownMember) -> bool:
         """Ask a member, and note its silence. Return whether its process has ended, or it is silent for SILENT_S."""
-        now = time.monotonic()
+        now_s = time.monotonic()
         for host, port in member.endpoints:
             try:
                 with contextlib.closing(MemberConnection(host, port, EtcdAccess())) as connection:
@@ -214,13 +234,15 @@ class MemberSupervisor:
                 return True
             except StoreUnavailable:
                 pass
-        return now - self._silent_since.setdefault(member.id, now) >= SILENT_S
+
+        unreachable_since_s = self._silent_since.setdefault(member.id, now_s)
+        return now_s - unreachable_since_s >= SILENT_S
 
     # -- starting a member --------------------------------------------------------------------------------------------
 
     def _carry_out(self, step: Step, members: Sequence[KnownMember], claim: socket.socket) -> None:
-        binary = _binary(self.etcd_binary)
-        founds = not members  # a first member may also start late, when the run has begun
+        command = _binary(self.etcd_binary)
+        is_new_cluster = not members  # a first member may also start late, when the run has begun
         if step.founds:
             members = founders(self._planned)
         else:
@@ -229,40 +251,47 @@ class MemberSupervisor:
                 self._removed = step.removed.name
             members = self._change("add", {"peerURLs": [step.address.peer_url]})
             if len(members) > len(self._planned):  # another host was faster
-                mine = next(member.id for member in members if step.address.peer_url in member.peer_urls)
-                self._change("remove", {"ID": mine})
+                added_id = next(member.id for member in members if step.address.peer_url in member.peer_urls)
+                self._change("remove", {"ID": added_id})
                 return
-        self._sidecar = self._start(step, members, binary, claim, founds=founds)
+
+        self._sidecar = self._start(step, members, command, claim, founds=is_new_cluster)
         # Where no member can live, the pauses grow, and another host takes over.
         self._retry.started(int(time.monotonic() * 1000))
-        if self._removed not in ("", step.address.name):
-            instead = f" instead of {self._removed}"
+
+        url = step.address.client_url
+        if self._removed in ("", step.address.name):
+            log.debug("started an etcd member at %s", url)
         else:
-            instead = ""
-        level = logging.INFO if instead else logging.DEBUG
-        log.log(level, "this agent runs a member of the store at %s%s", step.address.client_url, instead)
+            log.info("started an etcd member at %s to replace the lost member %s", url, self._removed)
 
     def _start(
         self, step: Step, members: Sequence[KnownMember], binary: tuple[str, ...], claim: socket.socket, *, founds: bool
     ) -> subprocess.Popen[bytes]:
         address = step.address
-        store = self.store.address
-        data = self.state_dir / f"etcd-{address.port}"  # an earlier agent's member may still use this folder
+        store_address = self.store.address
+        data_dir = self.state_dir / f"etcd-{address.port}"  # an earlier agent's member may still use this folder
+
         # The name of a host may lead to loopback on that host, but not on others. So only an endpoint that is loopback
         # everywhere limits the member to it.
-        local = parse_address("127.0.0.1" if address.host == "localhost" else address.host)
-        loopback = str(local) if local is not None and local.is_loopback else None
-        listen = loopback or ("::" if socket.has_dualstack_ipv6() else "0.0.0.0")
+        host_ip = parse_address("127.0.0.1" if address.host == "localhost" else address.host)
+        if host_ip is not None and host_ip.is_loopback:
+            listen_host = str(host_ip)
+            connect_host = listen_host
+        else:
+            listen_host = "::" if socket.has_dualstack_ipv6() else "0.0.0.0"
+            connect_host = "127.0.0.1"
+
         flags = {
             "name": address.name,
-            "data-dir": data,
-            "listen-client-urls": f"http://{joined(listen, address.port)}",
+            "data-dir": data_dir,
+            "listen-client-urls": f"http://{joined(listen_host, address.port)}",
             "advertise-client-urls": address.client_url,
-            "listen-peer-urls": f"http://{joined(listen, address.peer_port)}",
+            "listen-peer-urls": f"http://{joined(listen_host, address.peer_port)}",
             "initial-advertise-peer-urls": address.peer_url,
             "initial-cluster": initial_cluster(address, members),
             "initial-cluster-state": "new" if step.founds else "existing",
-            "initial-cluster-token": f"lmres-{store.run}",
+            "initial-cluster-token": f"lmres-{store_address.run}",
             # A lost leader is replaced within a second. A member that was only slow must not cause an election.
             "heartbeat-interval": 50,
             "election-timeout": 500,
@@ -278,16 +307,18 @@ class MemberSupervisor:
             "log-level": "warn",
             "log-outputs": "stderr",
         }
+        arguments = [f"--{name}={value}" for name, value in flags.items()]
+
         silent_ms = round(self.silent_s * 1000)
         cut_off_ms = round(self.read_timeout_s * 1000) + silent_ms
         settings = SidecarSettings(
             agent=os.getpid(),
-            command=(*binary, *(f"--{name}={value}" for name, value in flags.items())),
-            data=str(data),
-            host=loopback or "127.0.0.1",
+            command=(*binary, *arguments),
+            data=str(data_dir),
+            host=connect_host,
             port=address.port,
-            prefix=f"{store.etcd.prefix}/",
-            secret_file=store.secret_file,
+            prefix=f"{store_address.etcd.prefix}/",
+            secret_file=store_address.secret_file,
             lifetime=MemberLifetime(
                 founds=founds, silent_ms=silent_ms, cut_off_ms=cut_off_ms, has_heartbeats=self.has_heartbeats
             ),
@@ -304,32 +335,39 @@ class MemberSupervisor:
 
 def _binary(path: str | None) -> tuple[str, ...]:
     """Return the command of etcd. Raises ConfigError if there is none, or an old one."""
-    found = shutil.which(path or "etcd")
-    if found is None:
+    program = path or "etcd"
+    executable = shutil.which(program)
+    if executable is None:
         raise ConfigError(
-            f"no etcd answers at --rdzv-endpoint, and this host has no program {path or 'etcd'!r} to start one: "
-            "install it (Debian and Ubuntu: apt-get install etcd-server), or give its path with "
+            f"no etcd answers at --rdzv-endpoint, and this host cannot start one because {program!r} was not found: "
+            "install it (Debian and Ubuntu: apt-get install etcd-server), or set its path with "
             "--rdzv-conf=etcd_binary=PATH"
         )
+
     # Data need not survive a loss of power, because a lost member begins again without data. So no write waits for the
     # disk, if this version of etcd allows that.
-    for command in ((found, "--unsafe-no-fsync"), (found,)):
+    for command in ((executable, "--unsafe-no-fsync"), (executable,)):
         try:
-            done = subprocess.run([*command, "--version"], capture_output=True, text=True, timeout=20, check=False)
+            result = subprocess.run([*command, "--version"], capture_output=True, text=True, timeout=20, check=False)
         except (OSError, subprocess.TimeoutExpired) as error:
-            raise ConfigError(f"etcd_binary: {found} can not be run: {error}") from error
-        version = re.search(r"etcd Version: (\d+\.\d+)", done.stdout)
-        if done.returncode == 0 and version is not None:
-            if tuple(map(int, version[1].split("."))) < MIN_VERSION:
-                raise ConfigError(f"etcd_binary: found etcd {version[1]} at {found}; 3.4 or newer is needed")
+            raise ConfigError(f"etcd_binary: failed to run {executable}: {error}") from error
+
+        match = re.search(r"etcd Version: (\d+\.\d+)", result.stdout)
+        if result.returncode == 0 and match is not None:
+            version = match[1]
+            if tuple(map(int, version.split("."))) < MIN_VERSION:
+                raise ConfigError(f"etcd_binary: found etcd {version} at {executable}; 3.4 or newer is needed")
             return command
-    raise ConfigError(f"etcd_binary: {found} is not etcd: {(done.stderr or done.stdout)[:200]!r}")
+
+    output = result.stderr or result.stdout
+    raise ConfigError(f"etcd_binary: {executable} is not etcd: --version printed {output[:200]!r}")
 
 
 def have_one_here(members: Sequence[KnownMember], lost: Sequence[int]) -> bool:
     """Return whether a living member is on this host. Another agent may have started it, or an earlier one. With a
     second member, the loss of this host could cost the majority."""
-    return any(_is_here(host) for member in members if member.id not in lost for host in member.hosts)
+    live_members = (member for member in members if member.id not in lost)
+    return any(_is_here(host) for member in live_members for host in member.hosts)
 
 
 def _is_here(host: str) -> bool:
