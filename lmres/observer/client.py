@@ -110,17 +110,20 @@ class Observer:
     def read(self) -> RunSnapshot:
         """Read all records of the run. Raises NoSuchRun."""
         result = self._transact(Txn(success=self._ranges(after=0)))
-        if not any(result.reads[:2]):
-            others: set[str] = set()
+        control, registrations, *_ = result.reads
+        if not control and not registrations:
+            other_runs: set[str] = set()
             with suppress(LmresError):
                 (entries,) = self._transact(Txn(success=(Range(prefix=f"{ROOT}/"),))).reads
-                others = {entry.key[len(ROOT) + 1 :].partition("/")[0] for entry in entries}
-            where = f"the store at {shown(self.run.endpoint)} (--rdzv-id)"
-            if others:
-                there = f"; runs there: {first_few(sorted(map(unquote, others)), 20)}"
-            else:
-                there = ""
-            raise NoSuchRun(f"no run {shown(self.run.run_id)} in {where}{there}")
+                for entry in entries:
+                    encoded_id, _, _ = entry.key[len(ROOT) + 1 :].partition("/")
+                    other_runs.add(encoded_id)
+
+            message = f"no run {shown(self.run.run_id)} in the store at {shown(self.run.endpoint)} (check --rdzv-id)"
+            if other_runs:
+                message += f"; available runs: {first_few(sorted(map(unquote, other_runs)), 20)}"
+            raise NoSuchRun(message)
+
         empty = RunSnapshot(view=View(keys=self.keys), leases={}, store_host=self.run.store_host)
         return self._with_changes(empty, result)
 
@@ -128,8 +131,8 @@ class Observer:
         """Bring a snapshot up to date. The store sends only the records that have changed since. Raises NoSuchRun."""
         view = before.view
         # A later run with the same id has another configuration. Deletions show only if all records are read.
-        same = (self.keys.of(RunConfig), self.keys.of(Removed))
-        unchanged = tuple(map(view.unchanged, same))
+        guard_keys = (self.keys.of(RunConfig), self.keys.of(Removed))
+        unchanged = tuple(map(view.unchanged, guard_keys))
         result = self._transact(Txn(compares=unchanged, success=self._ranges(after=view.revision)))
         if not result.succeeded or result.revision < view.revision:
             return self.read()
@@ -138,16 +141,17 @@ class Observer:
     def _ranges(self, *, after: int) -> tuple[Range, ...]:
         """Return the reads of all that has changed after a revision. Of the reports they bring only one page."""
         keys = self.keys
-        first = after and after + 1
-        whole = (Range(prefix=prefix, min_mod_revision=first) for prefix in (keys.ctl, keys.reg, keys.leases))
-        return (*whole, Range(prefix=keys.reports, min_mod_revision=after + 1, limit=PAGE))
+        min_revision = after + 1 if after else 0
+        unpaged = (Range(prefix=prefix, min_mod_revision=min_revision) for prefix in (keys.ctl, keys.reg, keys.leases))
+        reports_page = Range(prefix=keys.reports, min_mod_revision=after + 1, limit=PAGE)
+        return (*unpaged, reports_page)
 
     def _with_changes(self, before: RunSnapshot, result: TxnResult) -> RunSnapshot:
         """Take in the answer to ``_ranges``, and read the further pages of reports."""
-        control, register, leases, page = result.reads
-        entries = [*control, *register, *page]
+        control, registrations, leases, page = result.reads
+        entries = [*control, *registrations, *page]
         while len(page) >= PAGE:
-            next_page = self._ranges(after=max(entry.mod_revision for entry in page))[-1]
+            *_, next_page = self._ranges(after=max(entry.mod_revision for entry in page))
             (page,) = self._transact(Txn(success=(next_page,))).reads
             entries += page
         before.view.apply(entries, result.revision)
@@ -160,27 +164,28 @@ class Observer:
             return self._store.wait(prefixes, after_revision=self._revision, timeout_ms=timeout_ms)
 
     def get(self, key: str) -> StoreEntry | None:
-        (found,) = self._transact(Txn(success=(Get(key=key),))).reads
-        return found[0] if found else None
+        (entries,) = self._transact(Txn(success=(Get(key=key),))).reads
+        return entries[0] if entries else None
 
     def replace(self, entry: StoreEntry, value: str) -> bool:
         """Write a record, unless it was changed since it was read. Return whether it was written."""
         compare = Compare(key=entry.key, mod_revision=entry.mod_revision)
-        return self._transact(Txn(compares=(compare,), success=(Put(key=entry.key, value=value),))).succeeded
+        put = Put(key=entry.key, value=value)
+        return self._transact(Txn(compares=(compare,), success=(put,))).succeeded
 
     def read_leases(self) -> dict[str, LeaseEntry]:
         """Read only the leases, by node id."""
-        result = self._transact(Txn(success=(Range(prefix=self.keys.leases),)))
-        return self._by_node(result.reads[0])
+        (entries,) = self._transact(Txn(success=(Range(prefix=self.keys.leases),))).reads
+        return self._by_node(entries)
 
     def status(self) -> RunStatus:
         """Watch the heartbeats of the live nodes, then read all records."""
         snapshot = self.read()
         view = snapshot.view
-        live = [m.node_id for m in view.live_members()]
-        if view.is_over or not live:
+        live_nodes = [member.node_id for member in view.live_members()]
+        if view.is_over or not live_nodes:
             return status_of(snapshot, {})
-        heartbeats = watch_heartbeats(self.read_leases, nodes=live, interval_s=heartbeat_interval_s(view))
+        heartbeats = watch_heartbeats(self.read_leases, nodes=live_nodes, interval_s=heartbeat_interval_s(view))
         return status_of(self.read(), heartbeats)
 
     def update(self, change: Callable[[View], tuple[object, tuple[str, ...]] | None]) -> tuple[RunSnapshot, bool]:
@@ -193,24 +198,30 @@ class Observer:
         written = False
         for _ in range(MAX_TRIES):
             snapshot = self.read()
-            wanted = change(snapshot.view)
-            if wanted is None:
+            write = change(snapshot.view)
+            if write is None:
                 return snapshot, written
-            record, unchanged = wanted
+
+            record, guard_keys = write
             put = Put(key=self.keys.of_record(record), value=encode(record))
-            compares = tuple(map(snapshot.view.unchanged, (put.key, *unchanged)))
+            compares = tuple(map(snapshot.view.unchanged, (put.key, *guard_keys)))
             try:
                 result = self._transact(Txn(compares=compares, success=(put,)))
             except NoAnswer:
                 written = True  # unknown: if the next read shows the change, it was most likely ours
                 continue
+
             written = False
             if result.succeeded:
                 revision = result.revision
                 entry = StoreEntry(key=put.key, value=put.value, create_revision=revision, mod_revision=revision)
                 snapshot.view.apply((entry,), revision)
                 return snapshot, True
-        raise NoAnswer(f"could not change run {shown(self.run.run_id)} in {MAX_TRIES} attempts; try again")
+
+        raise NoAnswer(
+            f"failed to write the request for run {shown(self.run.run_id)} to the store "
+            f"in {MAX_TRIES} attempts; try again"
+        )
 
     def _by_node(self, entries: tuple[StoreEntry, ...]) -> dict[str, LeaseEntry]:
         leases = {}
@@ -218,7 +229,8 @@ class Observer:
             lease = None
             with suppress(RecordError):
                 lease = decode(Lease, entry.value)
-            leases[entry.key[len(self.keys.leases) :]] = LeaseEntry(lease=lease, revision=entry.mod_revision)
+            node_id = entry.key[len(self.keys.leases) :]
+            leases[node_id] = LeaseEntry(lease=lease, revision=entry.mod_revision)
         return leases
 
     def _transact(self, txn: Txn) -> TxnResult:
@@ -230,18 +242,20 @@ class Observer:
     @contextmanager
     def _explained(self) -> Iterator[None]:
         """Turn the errors of a store into NoSuchRun."""
-        where = f"no store at {shown(self.run.endpoint)}"
+        prefix = f"no store at {shown(self.run.endpoint)}"
         try:
             yield
         except StoreRefused as error:
-            why = "no process listens there; the run is over, has not started, or uses another endpoint"
-            raise NothingListens(f"{where}: {why} (for a run that is over, use lmres incidents --events)") from error
+            raise NothingListens(
+                f"{prefix}: connection refused; the run is over, has not started, or uses another endpoint "
+                "(for a run that is over, use lmres incidents --events)"
+            ) from error
         except StoreUnavailable as error:
-            raise NoAnswer(f"{where}: {error}") from error
+            raise NoAnswer(f"{prefix}: {error}") from error
         except StoreLost as error:
-            raise NoSuchRun(f"the store at {shown(self.run.endpoint)} has ended: {error}") from error
+            raise NoSuchRun(f"the store at {shown(self.run.endpoint)} is no longer running: {error}") from error
         except StoreProtocolError as error:
-            raise NoSuchRun(f"{where}: {error}") from error
+            raise NoSuchRun(f"{prefix}: {error}") from error
 
 
 def watch_heartbeats(
@@ -251,9 +265,11 @@ def watch_heartbeats(
     heartbeats = Heartbeats()
     now_s = time.monotonic()
     heartbeats.observe(read(), now_s)
-    end_s = now_s + min(MAX_WATCH_S, max(MIN_WATCH_S, INTERVALS * interval_s))
-    while not all(age.moved for age in heartbeats.ages(nodes, now_s).values()) and now_s < end_s:
-        time.sleep(min(0.5, max(0.02, interval_s / 5)))
+
+    deadline_s = now_s + min(MAX_WATCH_S, max(MIN_WATCH_S, INTERVALS * interval_s))
+    poll_interval_s = min(0.5, max(0.02, interval_s / 5))
+    while not all(age.moved for age in heartbeats.ages(nodes, now_s).values()) and now_s < deadline_s:
+        time.sleep(poll_interval_s)
         leases = read()
         now_s = time.monotonic()
         heartbeats.observe(leases, now_s, time.time())

@@ -21,31 +21,39 @@ def read_events(paths: Iterable[str | Path]) -> tuple[list[AgentEvent], tuple[Un
     """
     events: list[AgentEvent] = []
     problems: list[Unreadable] = []
-    for path in dict.fromkeys(file for given in paths for file in _files(given)):
+    unique_files = dict.fromkeys(file for path in paths for file in _files(path))
+    for path in unique_files:
         try:
-            for number, line in enumerate(_lines(path), 1):
+            for line_number, line in enumerate(_lines(path), 1):
                 try:
                     event = parse_event(line)
                 except RecordError as error:
                     if len(problems) < MAX_PROBLEMS:
-                        problems.append(Unreadable(key=f"{path} line {number}", problem=str(error)))
+                        problems.append(Unreadable(key=f"{path} line {line_number}", problem=str(error)))
                     continue
                 if event.is_relevant:
                     events.append(event)
         except OSError as error:
-            raise ConfigError(f"--events {path}: can not be read ({error.strerror})") from error
-    return sorted(events, key=lambda e: e.time), tuple(problems)
+            raise ConfigError(f"--events {path}: cannot be read ({error.strerror})") from error
+
+    return sorted(events, key=lambda event: event.time), tuple(problems)
 
 
 def _files(given: str | Path) -> list[Path]:
     """Return the file, or that in the folder. Before it comes its older part, if the agent has rotated it."""
     path = Path(given)
-    newest = path / FILE_NAME if path.is_dir() else path
-    there = [file for file in (Path(f"{newest}.1"), newest) if file.is_file()]
-    if not there:
-        found = f"no {FILE_NAME} in the folder" if path.is_dir() else "no such file"
-        raise ConfigError(f"--events {shown(str(path))}: {found}; give an agent's state_dir or its {FILE_NAME}")
-    return there
+    if path.is_dir():
+        current = path / FILE_NAME
+        problem = f"no {FILE_NAME} in the directory"
+    else:
+        current = path
+        problem = "no such file"
+
+    rotated = Path(f"{current}.1")
+    existing = [file for file in (rotated, current) if file.is_file()]
+    if not existing:
+        raise ConfigError(f"--events {shown(str(path))}: {problem}; pass an agent's state_dir or its {FILE_NAME}")
+    return existing
 
 
 def _lines(path: Path) -> Iterator[bytes]:
@@ -53,5 +61,5 @@ def _lines(path: Path) -> Iterator[bytes]:
     with path.open("rb") as file:
         while line := file.readline(MAX_LINE_BYTES):
             yield line
-            while not line.endswith(b"\n") and (line := file.readline(MAX_LINE_BYTES)):
-                pass
+            while line and not line.endswith(b"\n"):
+                line = file.readline(MAX_LINE_BYTES)

@@ -72,38 +72,57 @@ def parse_event(line: bytes) -> AgentEvent:
         event |= {name: body[name] for name in ("replica", "run_token") if name in body}
         match event["event"]:
             case "fault_detected":
-                first = body["evidence"][0] if body["evidence"] else {}
-                suspect = body["suspects"][0] if body["suspects"] else {}
-                blame = {"node_id": suspect.get("node_id"), "rank": suspect.get("rank")}
-                event["fault"] = {**first, **blame, "failure_class": body["failure_class"], "headline": body["detail"]}
-                event["sights"] = [(item["reporter"], item) for item in body["evidence"] if "phase" in item]
+                event |= _fault_fields(body)
             case "plan_committed":
                 event |= _plan(body)
             case "last_output":
                 event["output"] = body["lines"]
             case "recovery_completed":
-                spans = {name: span for name, span in body.items() if name.endswith("_s")}
-                older = {"reason": NOT_REPORTED} if body.get("exact") is False else {}  # versions without levels
-                event["phases"] = {**older, **body, "phases": spans}
+                event["phases"] = _recovery_fields(body)
             case "resume_degraded":
                 event["degraded"] = {**body, "level": body["to"], "phases": {}}
         return msgspec.convert(event, AgentEvent)
     except (msgspec.MsgspecError, LookupError, TypeError, ValueError, AttributeError, RecursionError) as error:
-        raise RecordError("incomplete, or not an event") from error
+        raise RecordError("the line is incomplete or is not a valid event") from error
+
+
+def _fault_fields(body: EventFields) -> dict[str, object]:
+    first_evidence = body["evidence"][0] if body["evidence"] else {}
+    suspect = body["suspects"][0] if body["suspects"] else {}
+    fault = {
+        **first_evidence,
+        "node_id": suspect.get("node_id"),
+        "rank": suspect.get("rank"),
+        "failure_class": body["failure_class"],
+        "headline": body["detail"],
+    }
+    workers = [(item["reporter"], item) for item in body["evidence"] if "phase" in item]
+    return {"fault": fault, "sights": workers}
+
+
+def _recovery_fields(body: EventFields) -> dict[str, object]:
+    durations = {name: value for name, value in body.items() if name.endswith("_s")}
+    fields = {**body, "phases": durations}
+    if body.get("exact") is False:  # versions without levels
+        fields.setdefault("reason", NOT_REPORTED)
+    return fields
 
 
 def _plan(body: EventFields) -> dict[str, object]:
     """Return the fields of the plan's record, as far as the event has them, and its parts."""
-    held = {int(slot): node_id for slot, node_id in body["active"].items()}
-    parts = body.get("replicas") or [{**body, "slots": list(held)}]
-    count = 1 + min(MAX_SLOT, max((*held, *(slot for part in parts for slot in part["slots"]))))
-    plan = {
-        **body,
-        "from_generation": body["generation"] - 1,
-        "active": [{"slot": slot, "node_id": held.get(slot, ""), "incarnation": ""} for slot in range(count)],
-        "quarantined": [{"node_id": n, "generation": body["generation"], "reason": ""} for n in body["quarantined"]],
-    }
-    return {"plan": plan, "parts": parts, "is_of_own_run": "replica" in body and "replicas" not in body}
+    node_by_slot = {int(slot): node_id for slot, node_id in body["active"].items()}
+    parts = body.get("replicas") or [{**body, "slots": list(node_by_slot)}]
+    slots = list(node_by_slot)
+    for part in parts:
+        slots.extend(part["slots"])
+    slot_count = 1 + min(MAX_SLOT, max(slots))
+
+    generation = body["generation"]
+    active = [{"slot": slot, "node_id": node_by_slot.get(slot, ""), "incarnation": ""} for slot in range(slot_count)]
+    quarantined = [{"node_id": node_id, "generation": generation, "reason": ""} for node_id in body["quarantined"]]
+    plan = {**body, "from_generation": generation - 1, "active": active, "quarantined": quarantined}
+    is_legacy_replica = "replica" in body and "replicas" not in body
+    return {"plan": plan, "parts": parts, "is_of_own_run": is_legacy_replica}
 
 
 def choose_run(events: Sequence[AgentEvent], run_id: str | None) -> tuple[str, list[AgentEvent]]:
@@ -111,88 +130,162 @@ def choose_run(events: Sequence[AgentEvent], run_id: str | None) -> tuple[str, l
 
     If the run id was used several times, only the events of the latest run are returned.
     """
-    ids = sorted({e.run_id for e in events})
+    run_ids = sorted({event.run_id for event in events})
     if run_id is None:
         run_id = events[-1].run_id if events else ""
-    elif run_id not in ids:
-        if ids:
-            hint = nearest_name(run_id, ids)
+    elif run_id not in run_ids:
+        if run_ids:
+            hint = nearest_name(run_id, run_ids)
         else:
-            hint = "they contain no fault and no plan"
+            hint = "they contain no faults and no recovery plans"
         raise ConfigError(f"--rdzv-id: no run {shown(run_id)} in these events; {hint}")
-    chosen = [e for e in events if e.run_id == run_id]
-    if chosen and chosen[-1].run_token:
-        return run_id, [e for e in chosen if e.run_token == chosen[-1].run_token]
-    starts: dict[str, float] = {}
-    for e in chosen:
-        if e.plan is not None and e.plan.action == "start":
-            starts.setdefault(e.plan.plan_id, e.time)
-    since = max(starts.values()) if len(starts) > 1 else 0.0
-    return run_id, [e for e in chosen if e.time >= since]
+
+    run_events = [event for event in events if event.run_id == run_id]
+    if run_events and run_events[-1].run_token:
+        latest_token = run_events[-1].run_token
+        return run_id, [event for event in run_events if event.run_token == latest_token]
+
+    start_times: dict[str, float] = {}
+    for event in run_events:
+        if event.plan is not None and event.plan.action == "start":
+            start_times.setdefault(event.plan.plan_id, event.time)
+
+    cutoff_time = 0.0
+    if len(start_times) > 1:
+        cutoff_time = max(start_times.values())
+    return run_id, [event for event in run_events if event.time >= cutoff_time]
 
 
 def incidents_of_events(events: Sequence[AgentEvent]) -> list[Incident]:
     """Return the incidents, oldest first. ``events`` are those of one run, in order of time."""
-    if not any(e.is_of_own_run for e in events):
+    if not any(event.is_of_own_run for event in events):
         return _incidents(events)
-    replicas = sorted({e.replica for e in events if e.replica is not None})
-    found = [i for replica in replicas for i in _incidents_of_own_run([e for e in events if e.replica == replica])]
-    return sorted(found, key=lambda incident: incident.time or math.inf)
+
+    replicas = sorted({event.replica for event in events if event.replica is not None})
+    incidents = []
+    for replica in replicas:
+        incidents += _incidents_of_own_run([event for event in events if event.replica == replica])
+    return sorted(incidents, key=lambda incident: incident.time or math.inf)
 
 
 def _incidents_of_own_run(events: Sequence[AgentEvent]) -> list[Incident]:
     """Return the incidents of a replica of release 0.3.0. Its plans began anew when all its agents had left."""
-    found: list[Incident] = []
-    starts = set[str]()
-    begin = 0
-    for at, e in enumerate(events):
-        if e.plan is not None and e.plan.action == "start" and e.plan.plan_id not in starts:
-            starts.add(e.plan.plan_id)
-            reason = f"the replica started again on {', '.join(e.plan.active_map().values())}"
-            found += [
-                i if i.plan_id else replace(i, action="replace", reason=reason, plan_id=e.plan.plan_id, time=e.time)
-                for i in _incidents(events[begin:at])
-            ]
-            begin = at
-    return found + _incidents(events[begin:])
+    incidents: list[Incident] = []
+    start_plan_ids: set[str] = set()
+    start_index = 0
+    for index, event in enumerate(events):
+        plan = event.plan
+        if plan is None or plan.action != "start" or plan.plan_id in start_plan_ids:
+            continue
+
+        start_plan_ids.add(plan.plan_id)
+        reason = f"the replica started again on {', '.join(plan.active_map().values())}"
+        for incident in _incidents(events[start_index:index]):
+            if incident.plan_id:
+                incidents.append(incident)
+            else:
+                resolved = replace(incident, action="replace", reason=reason, plan_id=plan.plan_id, time=event.time)
+                incidents.append(resolved)
+        start_index = index
+
+    return incidents + _incidents(events[start_index:])
 
 
 def _incidents(events: Sequence[AgentEvent]) -> list[Incident]:
     """Return the incidents of one series of plans."""
-    plans: dict[int, tuple[Plan, AgentEvent]] = {}
-    for e in events:
-        if e.plan is not None:
-            plans.setdefault(e.plan.generation, (e.plan, e))
-    newest = {part.replica: generation for generation in sorted(plans) for part in plans[generation][1].parts}
-    output = {(e.replica, e.generation): e.output for e in events if e.output}
-    began = next((e.time for plan, e in plans.values() if plan.action == "start"), None)
-    found = []
-    for generation, (plan, event) in sorted(plans.items()):
-        if plan.action != "start":
-            ended = [(part.replica, part.from_generation) for part in event.parts]
-            part = event.parts[0]
-            faults = [e for e in events if e.fault is not None and (e.replica, e.generation) in ended]
-            replica, slots = (part.replica, part.slots) if len(ended) == 1 else (None, ())
-            pending = _from_faults(faults, generation, plan.reason, output.get(ended[0], ()), replica)
-            before = plans[generation - 1][0] if generation - 1 in plans else None
-            phases = _phases([e for e in events if e.generation == generation], faults[0].time if faults else None)
-            incident = with_plan(pending, plan, before, phases, slots, has_failed=newest[part.replica] > generation)
-            plan_at_s = round(event.time - faults[0].time, 3) if faults else None
-            run_s = round(event.time - began, 3) if began is not None else None
-            found.append(replace(incident, plan_at_s=plan_at_s, run_s=run_s, time=event.time))
-    if plans and plans[max(plans)][0].action == "stop":
-        return found
-    is_over = any(e.event == "run_finished" for e in events)
+    plans: dict[int, Plan] = {}
+    plan_events: dict[int, AgentEvent] = {}
+    for event in events:
+        if event.plan is not None:
+            plans.setdefault(event.plan.generation, event.plan)
+            plan_events.setdefault(event.plan.generation, event)
+
+    newest_generations: dict[int | None, int] = {}
+    for generation in sorted(plans):
+        for part in plan_events[generation].parts:
+            newest_generations[part.replica] = generation
+
+    outputs = {(event.replica, event.generation): event.output for event in events if event.output}
+    start_times = (plan_events[generation].time for generation, plan in plans.items() if plan.action == "start")
+    start_time = next(start_times, None)
+
+    incidents = []
+    for generation, plan in sorted(plans.items()):
+        if plan.action == "start":
+            continue
+        plan_event = plan_events[generation]
+        part = plan_event.parts[0]
+        incident = _planned_incident(
+            events,
+            plan_event,
+            plan,
+            previous_plan=plans.get(generation - 1),
+            output=outputs.get((part.replica, part.from_generation), ()),
+            start_time=start_time,
+            has_failed=newest_generations[part.replica] > generation,
+        )
+        incidents.append(incident)
+
+    if plans and plans[max(plans)].action == "stop":
+        return incidents
+
     # Without plans, the events of a replica's lost node are missing.
-    for replica, generation in (newest or {e.replica: e.generation for e in events if e.replica is not None}).items():
-        faults = [e for e in events if e.fault is not None and (e.replica, e.generation) == (replica, generation)]
-        number = max(plans, default=generation) + 1
+    if not newest_generations:
+        newest_generations = {event.replica: event.generation for event in events if event.replica is not None}
+
+    is_over = any(event.event == "run_finished" for event in events)
+    for replica, generation in newest_generations.items():
+        faults = _faults_in(events, [(replica, generation)])
+        incident_id = max(plans, default=generation) + 1
         reason = "these events contain no plan for this failure"
-        pending = _from_faults(faults, number, reason, output.get((replica, generation), ()), replica)
-        is_lost = replica is not None and any(o.failure_class == "node_lost" for o in pending.evidence)  # others go on
-        if faults and (is_lost or not is_over):
-            found.append(pending)
-    return found
+        pending = _from_faults(faults, incident_id, reason, outputs.get((replica, generation), ()), replica)
+        # The other replicas continue without a lost one.
+        is_replica_lost = replica is not None and any(fault.failure_class == "node_lost" for fault in pending.evidence)
+        if faults and (is_replica_lost or not is_over):
+            incidents.append(pending)
+    return incidents
+
+
+def _faults_in(events: Sequence[AgentEvent], generations: Sequence[tuple[int | None, int]]) -> list[AgentEvent]:
+    """Return the fault events of the given ``(replica, generation)`` pairs."""
+    return [event for event in events if event.fault is not None and (event.replica, event.generation) in generations]
+
+
+def _planned_incident(
+    events: Sequence[AgentEvent],
+    plan_event: AgentEvent,
+    plan: Plan,
+    *,
+    previous_plan: Plan | None,
+    output: tuple[str, ...],
+    start_time: float | None,
+    has_failed: bool,
+) -> Incident:
+    parts = plan_event.parts
+    replica = None
+    slots: tuple[int, ...] = ()
+    if len(parts) == 1:
+        replica = parts[0].replica
+        slots = parts[0].slots
+
+    faults = _faults_in(events, [(part.replica, part.from_generation) for part in parts])
+    fault_time = faults[0].time if faults else None
+    generation = plan.generation
+    pending = _from_faults(faults, generation, plan.reason, output, replica)
+    phases = _phases([event for event in events if event.generation == generation], fault_time)
+    incident = with_plan(pending, plan, previous_plan, phases, slots, has_failed=has_failed)
+    return replace(
+        incident,
+        plan_at_s=_elapsed_s(fault_time, plan_event.time),
+        run_s=_elapsed_s(start_time, plan_event.time),
+        time=plan_event.time,
+    )
+
+
+def _elapsed_s(start_time: float | None, end_time: float) -> float | None:
+    if start_time is None:
+        return None
+    return round(end_time - start_time, 3)
 
 
 def _phases(events: Sequence[AgentEvent], fault_s: float | None) -> tuple[NodePhases, ...]:
@@ -200,34 +293,49 @@ def _phases(events: Sequence[AgentEvent], fault_s: float | None) -> tuple[NodePh
 
     ``fault_s``: the time of the earliest evidence.
     """
-    found = {
-        e.node_id: replace(e.phases, at_s=None if fault_s is None else round(e.time - fault_s, 3))
-        for e in events
-        if e.phases is not None
-    }
-    for e in events:
-        node = found.get(e.node_id)
-        if e.degraded is not None and node is not None and depth(e.degraded.level) > depth(node.level):
-            worse = e.degraded
-            found[e.node_id] = replace(
-                node, level=worse.level, reason=worse.reason, steps_lost=worse.steps_lost, verified=worse.verified
+    by_node = {}
+    for event in events:
+        if event.phases is not None:
+            by_node[event.node_id] = replace(event.phases, at_s=_elapsed_s(fault_s, event.time))
+
+    for event in events:
+        recovery = by_node.get(event.node_id)
+        degraded = event.degraded
+        if degraded is not None and recovery is not None and depth(degraded.level) > depth(recovery.level):
+            by_node[event.node_id] = replace(
+                recovery,
+                level=degraded.level,
+                reason=degraded.reason,
+                steps_lost=degraded.steps_lost,
+                verified=degraded.verified,
             )
-    return tuple(found[node_id] for node_id in sorted(found))
+    return tuple(by_node[node_id] for node_id in sorted(by_node))
 
 
 def _from_faults(
     faults: Sequence[AgentEvent], number: int, reason: str, output: tuple[str, ...], replica: int | None
 ) -> Incident:
     """Return the pending incident ``number``, with each fault once. The plan's ``reason`` names the first cause."""
-    seen: dict[tuple[object, ...], Observation] = {}
-    for fault, time in ((e.fault, e.time) for e in faults if e.fault is not None):
+    unique: dict[tuple[object, ...], Observation] = {}
+    for event in faults:
+        fault = event.fault
+        if fault is None:
+            continue
         key = (fault.headline, fault.failure_class, fault.pid, fault.weight)
-        earlier = seen.get(key)
-        if earlier is None or not earlier.reporter:
-            seen[key] = replace(fault, at_s=earlier.at_s if earlier else round(time - faults[0].time, 3))
-    blamed = [o for o in seen.values() if o.headline and o.headline in reason]
-    best = min(blamed or seen.values(), key=lambda o: WEIGHT_ORDER.get(o.weight, 9), default=None)
-    evidence = tuple(replace(o, first=o is best) for o in seen.values())
+        earlier = unique.get(key)
+        if earlier is None:
+            unique[key] = replace(fault, at_s=_elapsed_s(faults[0].time, event.time))
+        elif not earlier.reporter:
+            unique[key] = replace(fault, at_s=earlier.at_s)
+
+    named_in_reason = [fault for fault in unique.values() if fault.headline and fault.headline in reason]
+    candidates = named_in_reason or unique.values()
+    first_cause = min(candidates, key=lambda fault: WEIGHT_ORDER.get(fault.weight, math.inf), default=None)
+    evidence = tuple(replace(fault, first=fault is first_cause) for fault in unique.values())
+
     # Of each worker the first report counts.
-    workers = {worker.rank: (node_id, worker) for e in reversed(faults) for node_id, worker in reversed(e.sights)}
+    workers: dict[int, tuple[str, WorkerObservation]] = {}
+    for event in faults:
+        for node_id, worker in event.sights:
+            workers.setdefault(worker.rank, (node_id, worker))
     return pending_incident(number, reason, evidence, workers.values(), output, replica)

@@ -62,7 +62,7 @@ class AgentMetrics:
         try:
             threading.Thread(target=self._run, name="lmres-metrics", daemon=True).start()
         except RuntimeError as error:  # no more threads
-            log.warning("there are no metrics: %s; training continues", error)
+            log.warning("failed to start the metrics thread: %s; training continues without metrics", error)
             self._over.set()
 
     def add_event(self, event: EventFields) -> None:
@@ -86,17 +86,22 @@ class AgentMetrics:
                 self._queue.put_nowait(change)
 
     def _run(self) -> None:
-        for begin in (self._serve, self._send):
+        for start_exporter in (self._serve, self._send):
             try:
-                begin()
+                start_exporter()
             except Exception:  # one of the two may still work
-                log.warning("some metrics are missing; training continues", exc_info=True)
+                log.warning("failed to start a metrics exporter; training continues without it", exc_info=True)
+
         try:
-            while (self._server or self._provider) and (change := self._queue.get()) is not None:
+            while self._server or self._provider:
+                update = self._queue.get()
+                if update is None:
+                    break
                 with self._lock:
-                    change()
+                    update()
         except Exception:
-            log.warning("the metrics have failed and are off; training continues", exc_info=True)
+            log.warning("failed to update the metrics; training continues without metrics on this node", exc_info=True)
+
         if self._provider is not None:
             self._provider.shutdown(CLOSE_S * 1000)
         self._over.set()
@@ -113,13 +118,16 @@ class AgentMetrics:
         try:
             from prometheus_client import CollectorRegistry, MetricsHandler
         except ImportError:
-            why = "prometheus-client is not installed. To have them, run: pip install prometheus-client"
-            log.warning("observe.prometheus_port: there are no metrics, because %s", why)
+            log.warning(
+                "observe.prometheus_port: cannot serve metrics, because prometheus-client is not installed. "
+                "To install it, run: pip install prometheus-client"
+            )
             return
+
         try:
             listener = listen_for_prometheus(self._address, self._port, self._ports)
         except OSError as error:
-            log.warning("observe.prometheus_port: there are no metrics, because no port can be used: %s", error)
+            log.warning("observe.prometheus_port: cannot serve metrics, because no port is available: %s", error)
             return
 
         class ScrapeHandler(MetricsHandler):
@@ -129,38 +137,42 @@ class AgentMetrics:
             """It has one thread, so that many clients can not use up the memory of the agent."""
 
             def handle_error(self, request: object, client: object) -> None:
-                log.debug("a request for metrics of %s has failed", client, exc_info=True)
+                log.debug("failed to serve a metrics request from %s", client, exc_info=True)
 
         ScrapeHandler.registry = CollectorRegistry()
         ScrapeHandler.registry.register(self)
-        self._server = ScrapeServer(listener.getsockname()[:2], ScrapeHandler, bind_and_activate=False)
+        host, port = listener.getsockname()[:2]
+        self._server = ScrapeServer((host, port), ScrapeHandler, bind_and_activate=False)
         self._server.socket.close()
         self._server.socket = listener
         threading.Thread(target=self._server.serve_forever, name="lmres-prometheus", daemon=True).start()
-        port = listener.getsockname()[1]
-        why = f" ({self._port} is taken)" if port != self._port else ""
-        level = logging.INFO if why else logging.DEBUG
-        log.log(level, "metrics for Prometheus: http://%s/metrics%s", joined(self._address, port), why)
+
+        endpoint = joined(self._address, port)
+        if port == self._port:
+            log.debug("metrics for Prometheus: http://%s/metrics", endpoint)
+        else:
+            log.info("metrics for Prometheus: http://%s/metrics (%s is taken)", endpoint, self._port)
 
     def collect(self) -> Iterator[MetricFamily]:
         """Return the metrics as the library of Prometheus wants them."""
         from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 
         values = self.values()
-        common = tuple(self._labels.values())
+        common_labels = tuple(self._labels.values())
         for metric in METRICS:
-            family = CounterMetricFamily if metric.kind == "counter" else GaugeMetricFamily
-            found = family(metric.name, metric.help, labels=(*COMMON_LABELS, *metric.labels))
+            family_class = CounterMetricFamily if metric.kind == "counter" else GaugeMetricFamily
+            family = family_class(metric.name, metric.help, labels=(*COMMON_LABELS, *metric.labels))
             for labels, value in values.get(metric.name, {}).items():
-                found.add_metric((*common, *labels), value)
-            if found.samples:
-                yield found
+                family.add_metric((*common_labels, *labels), value)
+            if family.samples:
+                yield family
 
     def _send(self) -> None:
         """Send the metrics from time to time, in a thread of the library. Its variables say where and how often."""
         is_disabled = os.environ.get("OTEL_SDK_DISABLED", "").lower() == "true"
         if is_disabled or os.environ.get("OTEL_METRICS_EXPORTER") == "none" or not _variable("ENDPOINT"):
             return
+
         protocol = _variable("PROTOCOL") or "http/protobuf"
         package = "grpc" if protocol == "grpc" else "http"
         try:
@@ -170,22 +182,24 @@ class AgentMetrics:
 
             exporter = resolve_name(f"opentelemetry.exporter.otlp.proto.{package}.metric_exporter:OTLPMetricExporter")
         except ImportError as error:
-            log.info("the metrics are not sent to the OTLP endpoint, because a package is not installed: %s", error)
+            log.info("cannot send metrics to the OTLP endpoint, because a package is not installed: %s", error)
             return
+
         logging.getLogger("opentelemetry").setLevel(logging.ERROR)  # else each try to reach a lost collector is logged
         self._provider = MeterProvider([PeriodicExportingMetricReader(exporter())], shutdown_on_exit=False)
         meter = self._provider.get_meter("lmres", __version__)
 
         def observe(metric: Metric, _options: object) -> Iterable[Observation]:
             for labels, value in self.values().get(metric.name, {}).items():
-                yield Observation(value, {**self._labels, **dict(zip(metric.labels, labels, strict=True))})
+                metric_labels = dict(zip(metric.labels, labels, strict=True))
+                yield Observation(value, {**self._labels, **metric_labels})
 
         for metric in METRICS:
             if metric.kind == "counter":
                 meter.create_observable_counter(metric.name, [partial(observe, metric)], description=metric.help)
             else:
                 meter.create_observable_gauge(metric.name, [partial(observe, metric)], description=metric.help)
-        log.debug("the metrics are sent to the OTLP endpoint")
+        log.debug("sending metrics to the OTLP endpoint")
 
 
 def _variable(name: str) -> str:
@@ -200,17 +214,23 @@ def listen_for_prometheus(address: str, port: int, ports: Ports) -> socket.socke
     Prometheus may use another network than the training, so the port is open on all addresses. A run that uses only the
     loopback address stays there.
     """
-    first, last = ports if ports != ANY else (port + 1, min(65535, port + MORE_PORTS))
-    if is_loopback(address):
-        place = address
-    elif ":" in address:
-        place = "::"
+    if ports == ANY:
+        first = port + 1
+        last = min(65535, port + MORE_PORTS)
     else:
-        place = ""
-    for each in (port, *range(first, last + 1)):
+        first, last = ports
+
+    if is_loopback(address):
+        bind_address = address
+    elif ":" in address:
+        bind_address = "::"
+    else:
+        bind_address = ""
+
+    for candidate in (port, *range(first, last + 1)):
         try:
-            return listen_on(place, (each, each))
+            return listen_on(bind_address, (candidate, candidate))
         except OSError as error:
             if error.errno != errno.EADDRINUSE:
                 raise
-    raise OSError(errno.EADDRINUSE, f"{port} and {first} to {last} are taken")
+    raise OSError(errno.EADDRINUSE, f"ports {port} and {first} to {last} are taken")

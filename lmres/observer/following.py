@@ -58,30 +58,46 @@ class LiveRun:
                 has_new_plan = self._observer.wait((self._observer.keys.ctl,), round(PAUSE_S * 1000))
                 self.view = self._read(all_records=has_new_plan)
             except NoSuchRun as error:
-                now_s = time.monotonic()
-                is_gone = not isinstance(error, NoAnswer) or isinstance(error, NothingListens)
-                self._gone_s = (self._gone_s or now_s) if is_gone else None
-                silent_s, gone_s = now_s - self._answered_s, now_s - (self._gone_s or now_s)
-                self.view = without_answer(self.view, str(error), silent_s=silent_s, gone_s=gone_s)
+                self._on_read_error(error)
                 self._closed.wait(PAUSE_S)
             except Exception as error:
-                self.view = replace(self.view, problem=f"lmres can not follow the run: {error!r}", ended=True)
+                problem = f"stopped monitoring the run after an internal error: {error!r}"
+                self.view = replace(self.view, problem=problem, ended=True)
                 raise  # the traceback is printed
+
+    def _on_read_error(self, error: NoSuchRun) -> None:
+        now_s = time.monotonic()
+        is_gone = not isinstance(error, NoAnswer) or isinstance(error, NothingListens)
+        if is_gone:
+            self._gone_s = self._gone_s or now_s
+            gone_s = now_s - self._gone_s
+        else:
+            self._gone_s = None
+            gone_s = 0.0
+
+        silent_s = now_s - self._answered_s
+        self.view = without_answer(self.view, str(error), silent_s=silent_s, gone_s=gone_s)
 
     def _read(self, *, all_records: bool) -> LiveView:
         """Read the changes, or all records, and update the incidents. Raises NoSuchRun."""
-        before = self._snapshot
-        observer = self._observer
+        previous = self._snapshot
         self._snapshot = None  # after an error all is read again
-        self._snapshot = snapshot = observer.read() if before is None or all_records else observer.read_changes(before)
+        if previous is None or all_records:
+            snapshot = self._observer.read()
+        else:
+            snapshot = self._observer.read_changes(previous)
+        self._snapshot = snapshot
+
         incidents = tuple(incidents_of_run(snapshot.view))
         if incidents != self.incidents:
             self.incidents = incidents
-            self._version = self._version + 1
+            self._version += 1
+
         self._answered_s = time.monotonic()
         self._gone_s = None
         self._heartbeats.observe(snapshot.leases, self._answered_s)
-        ages = self._heartbeats.ages([m.node_id for m in snapshot.view.live_members()], self._answered_s)
+        live_nodes = [member.node_id for member in snapshot.view.live_members()]
+        ages = self._heartbeats.ages(live_nodes, self._answered_s)
         status = status_of(snapshot, ages)
         speed = self._speed.observe(status.generation, status.step, self._answered_s)
         return live_view(self.run.run_id, self.run.endpoint, status, speed, self._version)

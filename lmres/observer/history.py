@@ -6,7 +6,7 @@ the clocks of the run's hosts.
 """
 
 import statistics
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Literal
 
@@ -80,40 +80,94 @@ def history_of(snapshot: RunSnapshot, step: int | None) -> StepHistory:
     view = snapshot.view
     leases = {node_id: entry.lease for node_id, entry in snapshot.leases.items() if entry.lease is not None}
     clocks = {node_id: lease.clock_s for node_id, lease in leases.items() if _is_sane(lease.clock_s)}
-    living = [clock for m in view.live_members() if (clock := clocks.get(m.node_id))]
-    now = statistics.median_high(living) if living else max(filter(None, clocks.values()), default=None)
-    first = view.get(Plan, 1)
-    if now is None or first is None or first.time is None or not _is_sane(first.time):
+    live_clocks = list(filter(None, (clocks.get(member.node_id) for member in view.live_members())))
+    now: float | None
+    if live_clocks:
+        now = statistics.median_high(live_clocks)
+    else:
+        now = max(filter(None, clocks.values()), default=None)
+
+    first_plan = view.get(Plan, 1)
+    if now is None or first_plan is None or first_plan.time is None or not _is_sane(first_plan.time):
         return StepHistory(time=now)
-    points = [(first.time, first.recovery_step), *(p for lease in leases.values() for p in lease.trail)]
-    points = [point for point in points if all(map(_is_sane, point))]
-    planned = (plan.time or 0.0 for plan in view.plans_after(0) if _is_sane(plan.time))
-    moved = max((*(time for time, _ in points), *planned))
-    began: list[tuple[float, Incident]] = []
+
+    points = [(first_plan.time, first_plan.recovery_step)]
+    for lease in leases.values():
+        points.extend(lease.trail)
+    points = _plausible_points(points)
+
+    activity_times = [time for time, _ in points]
+    activity_times += [plan.time or 0.0 for plan in view.plans_after(0) if _is_sane(plan.time)]
+    last_activity = max(activity_times)
+
+    failures: list[tuple[float, Incident]] = []
     for incident in incidents_of_run(view):
-        if incident.action == PENDING:  # no plan has the time yet: take the last sign of life
-            blamed = clocks.get(incident.evidence[0].node_id or "") if incident.evidence else None
-            began.append((min(blamed or now, moved if incident.replica is None else now), incident))
-        elif incident.time is not None and (incident.action != "stop" or incident.failure_class != "none"):
-            # The time from the failure to the plan includes a wait for a standby, once a node has reported it.
-            plan = view.get(Plan, incident.id)
-            detect_ms = plan.cause.detect_ms if plan is not None and plan.cause is not None else None
-            spans = ((n.phases.get("detect_s") or 0.0) + (n.phases.get("decide_s") or 0.0) for n in incident.phases)
-            unplanned_s = max(spans, default=min(max(0, detect_ms or 0), MAX_NUMBER) / 1000)
-            began.append((incident.time - unplanned_s, incident))
-    began = [(time, incident) for time, incident in began if _is_sane(time)]
-    now = max(now, moved, *(time for time, _ in began))
-    found = []
-    for at, (time, incident) in enumerate(began):
-        later = (t for t, other in began[at + 1 :] if other.replica in (incident.replica, None))
-        found.append(each := _interruption(incident, time, next(later, None), now))
-        if corners := _corners(view, incident, each):  # they are exact, unlike the trail
-            points = [*(point for point in points if not time < point[0] <= corners[-1][0]), *corners]
-    points = sorted((point for point in points if all(map(_is_sane, point))), key=lambda point: point[0])
+        failure_time = _failure_time(view, incident, clocks, now, last_activity)
+        if failure_time is not None and _is_sane(failure_time):
+            failures.append((failure_time, incident))
+    now = max(now, last_activity, *(time for time, _ in failures))
+
+    interruptions = []
+    for index, (start_time, incident) in enumerate(failures):
+        later_times = (time for time, other in failures[index + 1 :] if other.replica in (incident.replica, None))
+        interruption = _interruption(incident, start_time, next(later_times, None), now)
+        interruptions.append(interruption)
+
+        exact_points = _corners(view, incident, interruption)
+        if exact_points:  # they are exact, unlike the trail
+            end_time, _ = exact_points[-1]
+            points = [point for point in points if not start_time < point[0] <= end_time]
+            points += exact_points
+
+    points = sorted(_plausible_points(points), key=lambda point: point[0])  # by time only
     if points:
-        now = max(now, points[-1][0])
-        points.append((now, step if step is not None and _is_sane(step) else points[-1][1]))
-    return StepHistory(time=now, points=tuple(points), interruptions=tuple(found), removed=removed_incidents(view))
+        latest_time, latest_step = points[-1]
+        now = max(now, latest_time)
+        if step is not None and _is_sane(step):
+            latest_step = step
+        points.append((now, latest_step))
+
+    return StepHistory(
+        time=now, points=tuple(points), interruptions=tuple(interruptions), removed=removed_incidents(view)
+    )
+
+
+def _failure_time(
+    view: View, incident: Incident, clocks: Mapping[str, float | None], now: float, last_activity: float
+) -> float | None:
+    if incident.action == PENDING:  # no plan has the time yet: take the last sign of life
+        last_heartbeat = now
+        if incident.evidence:
+            blamed_node = incident.evidence[0].node_id or ""
+            last_heartbeat = clocks.get(blamed_node) or now
+        if incident.replica is None:
+            return min(last_heartbeat, last_activity)
+        return min(last_heartbeat, now)
+
+    is_requested_stop = incident.action == "stop" and incident.failure_class == "none"
+    if incident.time is None or is_requested_stop:
+        return None
+
+    plan = view.get(Plan, incident.id)
+    detect_ms = 0
+    if plan is not None and plan.cause is not None:
+        detect_ms = min(max(0, plan.cause.detect_ms or 0), MAX_NUMBER)
+
+    # The time from the failure to the plan includes a wait for a standby, once a node has reported it.
+    delays_s = ((node.phases.get("detect_s") or 0.0) + (node.phases.get("decide_s") or 0.0) for node in incident.phases)
+    return incident.time - max(delays_s, default=detect_ms / 1000)
+
+
+def _plausible_points(points: list[Point]) -> list[Point]:
+    return [point for point in points if all(map(_is_sane, point))]
+
+
+def _format_duration(seconds: float) -> str:
+    if seconds < 120:
+        return f"{seconds:.1f} s"
+    if seconds < 7200:
+        return f"{seconds / 60:.0f} min"
+    return f"{seconds / 3600:.1f} h"
 
 
 def _is_sane(number: float | None) -> bool:
@@ -123,36 +177,37 @@ def _is_sane(number: float | None) -> bool:
 def _interruption(incident: Incident, time: float, next_time: float | None, now: float) -> ChartedIncident:
     """``next_time``: that of the next incident of the same workers."""
     has_stopped = incident.action == "stop"
-    lost = incident.steps_lost
+    steps_lost = incident.steps_lost
     is_open = incident.total_s is None and next_time is None and not has_stopped
-    if has_stopped:
-        end = incident.time or time
+
+    if incident.total_s is not None:
+        total_s = incident.total_s
+    elif has_stopped:
+        total_s = (incident.time or time) - time
     elif next_time is None:
-        end = now
+        total_s = now - time
     else:
-        end = next_time
-    total_s = round(min(max(0.0, end - time if incident.total_s is None else incident.total_s), MAX_NUMBER), 3)
-    if total_s < 7200:
-        long = f"{total_s / 60:.0f} min"
-    else:
-        long = f"{total_s / 3600:.1f} h"
-    duration = f"{total_s:.1f} s" if total_s < 120 else long
-    if incident.replica is None:
-        cost = duration
-    else:
-        cost = f"replica out for {duration}"
+        total_s = next_time - time
+    total_s = round(min(max(0.0, total_s), MAX_NUMBER), 3)
+
+    cost = _format_duration(total_s)
+    if incident.replica is not None:
+        cost = f"replica out for {cost}"
     if has_stopped:
         cost = "the run was stopped"
+    elif is_open:
+        cost += " so far"
     elif incident.total_s is None:
-        cost += " so far" if is_open else ", until the next incident"
-    elif lost is not None:
-        cost += f", {lost_text(lost)}"
+        cost += ", until the next incident"
+    elif steps_lost is not None:
+        cost += f", {lost_text(steps_lost)}"
+
     return ChartedIncident(
         name=incident.name,
         kind=incident.kind,
         time=round(time, 3),
         total_s=total_s,
-        steps_lost=lost,
+        steps_lost=steps_lost,
         is_open=is_open,
         replica=incident.replica,
         cost=cost,
@@ -164,17 +219,19 @@ def _corners(view: View, incident: Incident, found: ChartedIncident) -> list[Poi
     plan = view.get(Plan, incident.id)
     if plan is None or plan.time is None or plan.parts or plan.action == "stop":
         return []
-    made = steps_made([p for p in view.plans_after(0) if p.generation <= plan.generation])
+
+    reached_step = steps_made([earlier for earlier in view.plans_after(0) if earlier.generation <= plan.generation])
     if found.steps_lost is None:
-        resumed = plan.recovery_step
+        resume_step = plan.recovery_step
     else:
-        resumed = max(0, made - found.steps_lost)
+        resume_step = max(0, reached_step - found.steps_lost)
+
     if plan.steps_made:
-        before = [(found.time, plan.steps_made), (plan.time, plan.steps_made)]
+        before_restart = [(found.time, plan.steps_made), (plan.time, plan.steps_made)]
     else:
-        before = []
-    end = max(plan.time, found.time + found.total_s)
-    return [*before, (plan.time, resumed), (end, resumed)]
+        before_restart = []
+    end_time = max(plan.time, found.time + found.total_s)
+    return [*before_restart, (plan.time, resume_step), (end_time, resume_step)]
 
 
 def lost_text(steps: int) -> str:
@@ -185,38 +242,57 @@ def losses_of(snapshot: RunSnapshot) -> LossHistory | None:
     """Return the losses of the run, or None if no worker has sent a finite one."""
     leases = (entry.lease for entry in snapshot.leases.values() if entry.lease is not None)
     curves = [lease.losses for lease in leases if lease.losses is not None and lease.losses.points]
-    told = sorted((p for curve in curves for p in curve.points if _is_sane(p.step)), key=lambda p: p[:2])
-    points, abandoned = split_abandoned(told)
-    abandoned += [p for curve in curves for p in curve.abandoned if _is_sane(p.step)]
-    losses = [p.loss for p in (*points, *abandoned) if p.loss is not None and abs(p.loss) < MAX_LOSS]
+    reported = (point for curve in curves for point in curve.points if _is_sane(point.step))
+    points, abandoned = split_abandoned(sorted(reported, key=_training_order))
+    for curve in curves:
+        abandoned += [point for point in curve.abandoned if _is_sane(point.step)]
+
+    all_points = (*points, *abandoned)
+    losses = [point.loss for point in all_points if point.loss is not None and abs(point.loss) < MAX_LOSS]
     if not points or not losses:
         return None
+
     marks = sorted({mark for mark in _marks(snapshot.view) if points[0].step <= mark.last < MAX_NUMBER})
-    steps = [*(p.step for p in (*points, *abandoned)), *(mark.last for mark in marks)]
-    low = min(losses)
-    usual = max(losses[0], statistics.median_low(losses))
+    steps = [point.step for point in all_points] + [mark.last for mark in marks]
+    newest_curve = max(curves, key=lambda curve: _training_order(curve.points[-1]))
+
+    axis_min = min(losses)
+    typical_loss = max(losses[0], statistics.median_low(losses))
+    headroom = max(abs(typical_loss), typical_loss - axis_min)
+    axis_max = min(max(losses), typical_loss + headroom)
     return LossHistory(
         points=tuple(points),
         abandoned=tuple(abandoned),
-        update=max(curves, key=lambda curve: curve.points[-1][:2]).update,
+        update=newest_curve.update,
         marks=tuple(marks),
         steps=(min(steps), max(steps)),
-        scale=(low, min(max(losses), usual + max(abs(usual), usual - low))),
+        scale=(axis_min, axis_max),
     )
 
 
+def _training_order(point: LossPoint) -> tuple[int, int]:
+    return point.generation, point.step
+
+
 def _marks(view: View) -> Iterator[LossMark]:
-    for _, e in view.under(Evidence):
-        if (trouble := e.cause.trouble) is not None and e.reaction == "report":
-            yield LossMark(trouble.step, trouble.step, "reported")
+    for _, evidence in view.under(Evidence):
+        fault = evidence.cause.trouble
+        if fault is not None and evidence.reaction == "report":
+            yield LossMark(fault.step, fault.step, "reported")
+
     for plan in view.plans_after(0):
-        yield from (LossMark(first, last, "left_out") for first, last in plan.skipped)
-        trouble = plan.cause.trouble if plan.cause is not None else None
-        first = plan.recovery_step + 1
-        if trouble and plan.action == "stop":
-            yield LossMark(trouble.step, trouble.step, "stopped")
-        elif plan.rollback or (trouble and first <= trouble.step):
-            is_repeat = trouble and not any(start <= trouble.step <= end for start, end in plan.skipped)
-            yield LossMark(first, max(first, plan.steps_made), "repeated" if is_repeat else "rolled_back")
-        elif trouble and not plan.parts:  # no older state was kept. Of replicas, only the last to fail goes back
-            yield LossMark(trouble.step, trouble.step, "reported")
+        for start, end in plan.skipped:
+            yield LossMark(start, end, "left_out")
+
+        fault = plan.cause.trouble if plan.cause is not None else None
+        first_step = plan.recovery_step + 1
+        if fault and plan.action == "stop":
+            yield LossMark(fault.step, fault.step, "stopped")
+        elif plan.rollback or (fault and first_step <= fault.step):
+            last_step = max(first_step, plan.steps_made)
+            if fault and not any(start <= fault.step <= end for start, end in plan.skipped):
+                yield LossMark(first_step, last_step, "repeated")
+            else:
+                yield LossMark(first_step, last_step, "rolled_back")
+        elif fault and not plan.parts:  # no older state was kept. Of replicas, only the last to fail goes back
+            yield LossMark(fault.step, fault.step, "reported")

@@ -182,7 +182,9 @@ class Incident:
             return "growth"
         if self.rehearsal:
             return "rehearsal"
-        return "rollback" if self.rollback else self.failure_class
+        if self.rollback:
+            return "rollback"
+        return self.failure_class
 
     @property
     def name(self) -> str:
@@ -208,24 +210,47 @@ def pending_incident(
 
     ``sights``: what agents saw of their workers, each with its node. ``output``: the last lines of rank 0.
     """
-    first = next((o for o in evidence if o.first), evidence[0] if evidence else None)
-    decision = reason  # it names a failure by its headline, or by the detail of that in brackets
-    for headline in (o.headline for o in evidence if o.headline):
-        detail = re.sub(r"(; last seen at| after) step \d+$", "", headline.partition("): ")[2])
-        decision = decision.replace(f" ({headline})", "").replace(f" ({detail})", "").replace(f"{headline}; ", "", 1)
-        decision = decision.replace(headline, "see the evidence")
+    if evidence:
+        first_cause = next((observation for observation in evidence if observation.first), evidence[0])
+        failure_class = first_cause.failure_class
+        cause = first_cause.headline
+    else:
+        failure_class = "drain"
+        cause = reason
+
+    workers = [_activity(node_id, observation) for node_id, observation in sights]
+    workers.sort(key=lambda worker: worker.rank)
     return Incident(
         id=generation,
         action=PENDING,
-        failure_class=first.failure_class if first is not None else "drain",
-        cause=first.headline if first is not None else reason,
+        failure_class=failure_class,
+        cause=cause,
         reason=reason,
         evidence=evidence,
-        workers=tuple(_activity(node_id, seen) for node_id, seen in sorted(sights, key=lambda pair: pair[1].rank)),
+        workers=tuple(workers),
         rank0_output=output,
         replica=replica,
-        decision=decision,
+        decision=_strip_evidence(reason, evidence),
     )
+
+
+def _strip_evidence(reason: str, evidence: Iterable[Observation]) -> str:
+    """Remove from a plan's reason what the evidence already says.
+
+    A reason names a failure by its headline, or by the headline's detail in parentheses. This function depends on the
+    format of ``Cause.headline``.
+    """
+    for observation in evidence:
+        headline = observation.headline
+        if not headline:
+            continue
+        _location, _, detail_and_step = headline.partition("): ")
+        detail = re.sub(r"(; last seen at| after) step \d+$", "", detail_and_step)
+        reason = reason.replace(f" ({headline})", "")
+        reason = reason.replace(f" ({detail})", "")
+        reason = reason.replace(f"{headline}; ", "", 1)
+        reason = reason.replace(headline, "see the evidence")
+    return reason
 
 
 def with_plan(
@@ -242,66 +267,90 @@ def with_plan(
     ``before``: the plan before, None if not known. ``slots``: of the replica that the plan is for, empty for all.
     ``has_failed``: the plan's generation has ended without a step.
     """
-    active = [n for n in plan.active if n.slot in slots or not slots]
+    active = [node for node in plan.active if node.slot in slots or not slots]
     worst = lowest(phases)
-    parts = combined(node.start_parts or {} for node in phases)
-    part = max(parts, key=parts.__getitem__, default=None)
     result: Result | None = None
+    level = None
+    level_reason = ""
     if worst is not None:  # agents of older versions report neither level nor reason, and call each restart a recovery
         if worst.level in RESTORED or not (worst.level or worst.reason):
             result = "recovered"
         else:
             result = "restarted"
-    elif has_failed and all(n.node_id for n in active):
+        level = worst.level or None
+        level_reason = worst.reason
+    elif has_failed and all(node.node_id for node in active):
         result = "failed"
-    verified = (p.verified if p.verified in VERIFIED else "none" for p in phases)
+
+    previous_nodes: dict[int, str] = {}
+    already_quarantined: set[str] = set()
     if before is not None:
-        holders = {n.slot: n.node_id for n in before.active}
-    else:
-        holders = {}
-    if before is not None:
-        earlier = {q.node_id for q in before.quarantined}
-    else:
-        earlier = set()
+        previous_nodes = {node.slot: node.node_id for node in before.active}
+        already_quarantined = {node.node_id for node in before.quarantined}
+    moves = (SlotChange(slot=node.slot, before=previous_nodes.get(node.slot), after=node.node_id) for node in active)
+
+    totals_s = (node.phases.get("total_s") for node in phases)
+    verified = (node.verified if node.verified in VERIFIED else "none" for node in phases)
     return replace(
         pending,
         action=plan.action,
         failure_class=plan.failure_class,
-        cause=next((o.headline for o in pending.evidence if o.first), plan.reason),
+        cause=next((observation.headline for observation in pending.evidence if observation.first), plan.reason),
         verdict=plan.verdict,
         plan_id=plan.plan_id,
         # Training continues only when all nodes do.
-        total_s=max((t for p in phases if (t := p.phases.get("total_s")) is not None), default=None),
-        moves=tuple(SlotChange(slot=n.slot, before=holders.get(n.slot), after=n.node_id) for n in active),
+        total_s=max((total_s for total_s in totals_s if total_s is not None), default=None),
+        moves=tuple(moves),
         standby=plan.standby,
-        quarantined=tuple(q for q in plan.quarantined if q.node_id not in earlier),
+        quarantined=tuple(node for node in plan.quarantined if node.node_id not in already_quarantined),
         charged=plan.charged,
         dismissed=plan.dismissed,
         exit_code=plan.exit_code,
         phases=phases,
         rehearsal=plan.rehearsal,
         rollback=bool(plan.rollback),
-        healed_from=next((p.healed_from for p in phases if p.healed_from is not None), None),
+        healed_from=next((node.healed_from for node in phases if node.healed_from is not None), None),
         newcomers=plan.newcomers,
         result=result,
-        level=worst.level or None if worst is not None else None,
-        level_reason=worst.reason if worst is not None else "",
-        steps_lost=max((p.steps_lost for p in phases if p.steps_lost is not None), default=None),
+        level=level,
+        level_reason=level_reason,
+        steps_lost=max((node.steps_lost for node in phases if node.steps_lost is not None), default=None),
         verified=max(verified, key=VERIFIED.index, default=None),
-        largest_part=None if part is None else LargestPart(part=part, time_s=parts[part], advice=START_PARTS[part]),
+        largest_part=_largest_start_part(phases),
     )
 
 
+def _largest_start_part(phases: Iterable[NodePhases]) -> LargestPart | None:
+    durations_s = combined(node.start_parts or {} for node in phases)
+    if not durations_s:
+        return None
+    part = max(durations_s, key=durations_s.__getitem__)
+    return LargestPart(part=part, time_s=durations_s[part], advice=START_PARTS[part])
+
+
 def _activity(node_id: str, observation: WorkerObservation) -> WorkerActivity:
-    mark = max((g.recent[-1] for g in observation.groups if g.recent), key=lambda mark: mark.step, default=None)
+    last_per_group = (group.recent[-1] for group in observation.groups if group.recent)
+    collective = max(last_per_group, key=lambda collective: collective.step, default=None)
+    last_collective = ""
+    if collective is not None:
+        last_collective = f"{collective.op} number {collective.number} {collective.shape}".rstrip()
+
+    step = None
+    phase = ""
+    phase_s = None
+    if not observation.blind:
+        step = observation.step
+        phase = observation.phase
+        phase_s = min(observation.phase_ms, MAX_MS) / 1000
+
     return WorkerActivity(
         rank=observation.rank,
         node_id=node_id,
-        step=None if observation.blind else observation.step,
-        phase="" if observation.blind else observation.phase,
-        phase_s=None if observation.blind else min(observation.phase_ms, MAX_MS) / 1000,
+        step=step,
+        phase=phase,
+        phase_s=phase_s,
         state=observation.state,
-        last=f"{mark.op} number {mark.number} {mark.shape}".rstrip() if mark is not None else "",
+        last=last_collective,
         stack=observation.stack if program_frame(observation.stack) else (),
     )
 
@@ -312,25 +361,37 @@ def _activity(node_id: str, observation: WorkerObservation) -> WorkerActivity:
 def incidents_of_run(view: View) -> list[Incident]:
     """Return the incidents that the store keeps, oldest first. The last ones may have no plan yet."""
 
-    def found() -> list[Incident]:
-        plans = [p for p in view.plans_after(0) if p.from_generation >= max(1, view.removed_generation)]
-        return [*(_planned(view, p) for p in plans), *filter(None, (_pending(view, own) for own in group_views(view)))]
+    def build_incidents() -> list[Incident]:
+        oldest_generation = max(1, view.removed_generation)
+        incidents = [_planned(view, plan) for plan in view.plans_after(0) if plan.from_generation >= oldest_generation]
+        for group_records in group_views(view):
+            pending = _pending(view, group_records)
+            if pending is not None:
+                incidents.append(pending)
+        return incidents
 
-    return list(view.derived("incidents", found))
+    return list(view.derived("incidents", build_incidents))
 
 
 def _planned(view: View, plan: Plan) -> Incident:
     parts = plan.parts or (plan,)
-    part = next((each for each in parts if each.cause == plan.cause), parts[0])
-    own = group_view(view, part.group)
+    part = next((candidate for candidate in parts if candidate.cause == plan.cause), parts[0])
+    group_records = group_view(view, part.group)
     replica = part.group if len(parts) == 1 else None
-    phases = tuple(msgspec.convert(r, NodePhases, from_attributes=True) for r in recoveries(view, plan.generation))
-    until = view.revision_of(Plan, plan.generation)
-    pending = _from_records(own, part.from_generation, plan.cause, until, plan.generation, plan.reason, replica)
-    slots = range(part.first_slot, part.first_slot + len(part.active)) if replica is not None else ()
-    before = view.get(Plan, plan.from_generation)
-    has_failed = has_made_no_step(own, plan.generation)
-    incident = with_plan(pending, plan, before, phases, slots, has_failed=has_failed)
+    slots: Collection[int] = ()
+    if replica is not None:
+        slots = range(part.first_slot, part.first_slot + len(part.active))
+
+    reports = recoveries(view, plan.generation)
+    phases = tuple(msgspec.convert(report, NodePhases, from_attributes=True) for report in reports)
+    plan_revision = view.revision_of(Plan, plan.generation)
+    pending = _from_records(
+        group_records, part.from_generation, plan.cause, plan_revision, plan.generation, plan.reason, replica
+    )
+
+    previous_plan = view.get(Plan, plan.from_generation)
+    has_failed = has_made_no_step(group_records, plan.generation)
+    incident = with_plan(pending, plan, previous_plan, phases, slots, has_failed=has_failed)
     return replace(incident, run_s=min(part.run_ms, MAX_MS) / 1000, time=plan.time)
 
 
@@ -345,11 +406,16 @@ def _pending(view: View, own: View) -> Incident | None:
     generation = own.generation
     decision = decisions.get(own.group)
     is_lost = own.group is not None and replica_state(view, own) == "lost"
-    needs_plan = any(e.reaction != "report" for e in own.evidence(generation))
-    is_open = isinstance(decision, Wait) and (decision.for_standby or needs_plan)
-    if not is_lost and (not generation or view.is_over or not (is_open or isinstance(decision, Commit))):
+    needs_plan = any(evidence.reaction != "report" for evidence in own.evidence(generation))
+    is_waiting = isinstance(decision, Wait) and (decision.for_standby or needs_plan)
+    expects_plan = is_waiting or isinstance(decision, Commit)
+    is_open = bool(generation) and not view.is_over and expects_plan
+    if not is_lost and not is_open:
         return None
-    cause = decision.plan.cause if isinstance(decision, Commit) else None
+
+    cause = None
+    if isinstance(decision, Commit):
+        cause = decision.plan.cause
     reason = reason_of(decision) or reason_of(decisions[None]) or "the run ends without this replica"
     return _from_records(own, generation, cause, view.revision, view.generation + 1, reason, own.group)
 
@@ -361,31 +427,46 @@ def _from_records(
     and its lost nodes up to the revision ``until``, in order of arrival. ``cause``, ``reason``: those of the plan."""
     evidence = sorted(view.under(Evidence, generation), key=lambda pair: pair[0].created)
     # Times are those of the first reporter's host. Clocks of other hosts can not be compared with it.
-    boot = evidence[0][1].boot_id if evidence else ""
-    start_ms = min((e.at_ms for _, e in evidence if e.boot_id == boot), default=0)
-    found: list[tuple[int, Observation]] = []
+    boot_id = next((report.boot_id for _, report in evidence), "")
+    start_ms = min((report.at_ms for _, report in evidence if report.boot_id == boot_id), default=0)
 
-    def add(revision: int, seen: Cause, reporter: str, weight: str, *, first: bool, at_s: float | None = None) -> None:
-        named = {"failure_class": seen.failure_class, "headline": seen.headline(), "node_id": seen.node_id}
-        fields = {**evidence_fields(seen, weight, reporter), **named, "rank": seen.rank, "first": first, "at_s": at_s}
-        found.append((revision, msgspec.convert(fields, Observation)))
+    by_revision: list[tuple[int, Observation]] = []
+    for entry, report in evidence:
+        at_s = None
+        if boot_id and report.boot_id == boot_id:
+            at_s = min(report.at_ms - start_ms, MAX_MS) / 1000
+        observation = _observation(report.cause, report.reporter, report.weight, first=report.cause == cause, at_s=at_s)
+        by_revision.append((entry.created, observation))
 
-    for stored, e in evidence:
-        if boot and e.boot_id == boot:
-            at_s = min(e.at_ms - start_ms, MAX_MS) / 1000
-        else:
-            at_s = None
-        add(stored.created, e.cause, e.reporter, e.weight, first=e.cause == cause, at_s=at_s)
-    for node in plan.active if (plan := view.get(Plan, generation)) is not None else ():
-        gone = view.get(Gone, node.node_id)
-        revision = view.revision_of(Gone, node.node_id)
-        if gone is not None and gone.incarnation == node.incarnation and revision <= until:
-            first = cause is not None and cause.rank is None and cause.incarnation == node.incarnation
-            add(revision, view.gone_cause(gone), gone.by, "primary", first=first)
-    if cause is not None and not any(o.first for _, o in found):
+    plan = view.get(Plan, generation)
+    if plan is not None:
+        for node in plan.active:
+            gone = view.get(Gone, node.node_id)
+            revision = view.revision_of(Gone, node.node_id)
+            if gone is not None and gone.incarnation == node.incarnation and revision <= until:
+                is_cause = cause is not None and cause.rank is None and cause.incarnation == node.incarnation
+                by_revision.append((revision, _observation(view.gone_cause(gone), gone.by, "primary", first=is_cause)))
+
+    if cause is not None and not any(observation.first for _, observation in by_revision):
         # The record was overwritten, because the node came back and left again. The plan still has the cause.
-        add(until, cause, "", "primary", first=True)
-    observations = tuple(o for _, o in sorted(found, key=lambda item: item[0]))
-    sights = ((r.node_id, worker) for r in view.by_node(HangReport, generation).values() for worker in r.workers)
-    output = next((each.lines for each in view.by_node(LastOutput, generation).values()), ())
-    return pending_incident(number, reason, observations, sights, output, replica)
+        by_revision.append((until, _observation(cause, "", "primary", first=True)))
+
+    by_revision.sort(key=lambda pair: pair[0])
+    observations = tuple(observation for _, observation in by_revision)
+    hang_reports = view.by_node(HangReport, generation).values()
+    workers = ((report.node_id, worker) for report in hang_reports for worker in report.workers)
+    output = next((record.lines for record in view.by_node(LastOutput, generation).values()), ())
+    return pending_incident(number, reason, observations, workers, output, replica)
+
+
+def _observation(cause: Cause, reporter: str, weight: str, *, first: bool, at_s: float | None = None) -> Observation:
+    fields = {
+        **evidence_fields(cause, weight, reporter),
+        "failure_class": cause.failure_class,
+        "headline": cause.headline(),
+        "node_id": cause.node_id,
+        "rank": cause.rank,
+        "first": first,
+        "at_s": at_s,
+    }
+    return msgspec.convert(fields, Observation)

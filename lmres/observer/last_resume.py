@@ -41,7 +41,8 @@ class LastResume:
 def last_resume(view: View) -> LastResume:
     """Return the last try that is over, with the first warning of a node about the next one."""
     warnings = (record.warning for _, record in sorted(view.by_node(Unsought, view.generation).items()))
-    unsought = next(filter(None, warnings), "")
+    first_warning = next(filter(None, warnings), "")
+
     for plan in reversed(view.plans_after(0)):
         reports = recoveries(view, plan.generation)
         worst = lowest(reports)
@@ -53,19 +54,21 @@ def last_resume(view: View) -> LastResume:
                 steps_lost=most_steps_lost(reports),
                 reason=worst.reason,
                 proved_by=worst.proved_by or "",
-                unsought=unsought,
+                unsought=first_warning,
             )
-        following = next(iter(view.plans_after(plan.generation)), None)
-        if plan.recovery_step and following is not None and has_made_no_step(view, plan.generation):
-            if following.cause is not None:
-                reason = following.cause.headline()
+
+        next_plan = next(iter(view.plans_after(plan.generation)), None)
+        if plan.recovery_step and next_plan is not None and has_made_no_step(view, plan.generation):
+            if next_plan.cause is not None:
+                reason = next_plan.cause.headline()
             else:
-                reason = following.reason
-            return LastResume(level="failed", generation=plan.generation, reason=reason, unsought=unsought)
-    return LastResume(unsought=unsought)
+                reason = next_plan.reason
+            return LastResume(level="failed", generation=plan.generation, reason=reason, unsought=first_warning)
+    return LastResume(unsought=first_warning)
 
 
 def worst_resume(replicas: Sequence[LastResume]) -> LastResume:
     """Return the worst of the replicas' last tries, the newest of equal ones, with the first warning of any."""
-    worst = max(replicas, key=lambda tried: (_WORST_LAST.index(tried.level), tried.generation or 0))
-    return replace(worst, unsought=next((each.unsought for each in replicas if each.unsought), ""))
+    worst = max(replicas, key=lambda resume: (_WORST_LAST.index(resume.level), resume.generation or 0))
+    first_warning = next((resume.unsought for resume in replicas if resume.unsought), "")
+    return replace(worst, unsought=first_warning)

@@ -3,6 +3,7 @@
 from collections import deque
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
+from typing import NamedTuple
 
 from lmres.observer.run import OVER, LeaseEntry
 from lmres.observer.status import Health, LeaseAge, RunStatus
@@ -43,15 +44,24 @@ class Heartbeats:
                     self._moved_s[node_id] = now_s
                     if clock_s is not None and entry.lease is not None and entry.lease.clock_s is not None:
                         self._ahead_s[node_id] = round(entry.lease.clock_s - clock_s, 3)
-        self._revisions = {n: entry.revision for n, entry in leases.items()}
+
+        self._revisions = {node_id: entry.revision for node_id, entry in leases.items()}
         self._read_s = now_s
 
     def ages(self, nodes: Collection[str], now_s: float) -> dict[str, LeaseAge]:
+        watch_start_s = now_s if self._since_s is None else self._since_s
         ages = {}
-        for n in nodes:
-            age_s = max(0.0, now_s - self._moved_s.get(n, now_s if self._since_s is None else self._since_s))
-            ages[n] = LeaseAge(moved=n in self._moved_s, age_s=round(age_s, 3), clock_ahead_s=self._ahead_s.get(n))
+        for node_id in nodes:
+            age_s = max(0.0, now_s - self._moved_s.get(node_id, watch_start_s))
+            ages[node_id] = LeaseAge(
+                moved=node_id in self._moved_s, age_s=round(age_s, 3), clock_ahead_s=self._ahead_s.get(node_id)
+            )
         return ages
+
+
+class _StepSample(NamedTuple):
+    time_s: float
+    step: int
 
 
 @dataclass(slots=True)
@@ -59,26 +69,29 @@ class Speed:
     """The number of steps a second in this generation, over the last ``WINDOW_S`` or the last two changes."""
 
     _generation: int = 0
-    _changes: deque[tuple[float, int]] = field(default_factory=deque)
+    _changes: deque[_StepSample] = field(default_factory=deque)
 
     def observe(self, generation: int, step: int | None, now_s: float) -> float | None:
         """Take in the newest step, and return the speed. None: not known yet."""
-        changes = self._changes
+        samples = self._changes
         if generation != self._generation or step is None:
             self._generation = generation
-            changes.clear()
-        if step is not None and (not changes or step > changes[-1][1]):
-            changes.append((now_s, step))
-        while len(changes) > 2 and now_s - changes[1][0] > WINDOW_S:
-            changes.popleft()
-        if len(changes) < 2:
+            samples.clear()
+
+        if step is not None and (not samples or step > samples[-1].step):
+            samples.append(_StepSample(now_s, step))
+        while len(samples) > 2 and now_s - samples[1].time_s > WINDOW_S:
+            samples.popleft()
+        if len(samples) < 2:
             return None
-        (start_s, first), (end_s, last) = changes[0], changes[-1]
+
+        start_s, first_step = samples[0]
+        end_s, last_step = samples[-1]
         # Steps are reported now and then. Only a pause that is longer than usual makes the run slower.
-        usual_s = (end_s - start_s) / (len(changes) - 1)
-        if now_s - end_s > 2 * usual_s:
+        mean_interval_s = (end_s - start_s) / (len(samples) - 1)
+        if now_s - end_s > 2 * mean_interval_s:
             end_s = now_s
-        return (last - first) / (end_s - start_s)
+        return (last_step - first_step) / (end_s - start_s)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -111,16 +124,19 @@ def live_view(
     run_id: str, endpoint: str, status: RunStatus, steps_per_s: float | None, incidents_version: int
 ) -> LiveView:
     """Return the view of a run that was just read."""
-    kept = [n.state for n in status.nodes if n.state is not None and n.role != "gone"]
+    vaults = [node.state for node in status.nodes if node.state is not None and node.role != "gone"]
+    if steps_per_s is not None:
+        steps_per_s = round(steps_per_s, 3)
+
     return LiveView(
         run_id=run_id,
         endpoint=endpoint,
         status=status,
-        steps_per_s=None if steps_per_s is None else round(steps_per_s, 3),
+        steps_per_s=steps_per_s,
         incidents_version=incidents_version,
         restorable_step=status.restorable_step,
-        verified_step=max((k.verified_step for k in kept if k.verified_step is not None), default=None),
-        overhead=max((sum(k.overhead.values()) for k in kept if k.overhead), default=None),
+        verified_step=max((vault.verified_step for vault in vaults if vault.verified_step is not None), default=None),
+        overhead=max((sum(vault.overhead.values()) for vault in vaults if vault.overhead), default=None),
         health=status.health,
         ended=status.state in OVER,
     )
@@ -132,6 +148,10 @@ def without_answer(view: LiveView, problem: str, *, silent_s: float, gone_s: flo
     ``silent_s``: the time since it could. ``gone_s``: how long there has been no store, or no such run in it. A store
     that only does not answer may come back.
     """
-    shown = problem if silent_s >= LATE_S else ""
-    health = "warning" if shown and view.health == "ok" else view.health
-    return replace(view, health=health, problem=shown, silent_s=round(silent_s, 1), ended=gone_s >= GONE_S)
+    if silent_s < LATE_S:
+        problem = ""
+
+    health = view.health
+    if problem and health == "ok":
+        health = "warning"
+    return replace(view, health=health, problem=problem, silent_s=round(silent_s, 1), ended=gone_s >= GONE_S)

@@ -50,75 +50,80 @@ COMMON_LABELS = ("run_id", "node_id")
 METRICS = (
     # the node
     Metric("lmres_mode", "1 for the mode of the run, 0 for the other.", {"mode": MODES}),
-    Metric("lmres_role", "1 for the role that this node has, 0 for the others.", {"role": ROLES}),
-    Metric("lmres_slot", "Slot that this node holds; in quorum mode that of its replica."),
-    Metric("lmres_generation", "Number of the newest recovery plan; in quorum mode that for this replica."),
-    Metric("lmres_restarts_left", "Crashes of a worker that this agent can still survive."),
-    Metric("lmres_heartbeat_age_seconds", "Time since the store has answered this agent."),
+    Metric("lmres_role", "1 for this node's current role, 0 for the others.", {"role": ROLES}),
+    Metric("lmres_slot", "Slot that this node holds; in quorum mode, the slot of its replica."),
+    Metric("lmres_generation", "Number of the newest recovery plan; in quorum mode, the newest for this replica."),
+    Metric("lmres_restarts_left", "Worker restarts that this agent has left (see --max-restarts)."),
+    Metric("lmres_heartbeat_age_seconds", "Time since the store last responded to this agent."),
     Metric("lmres_waiting_for_node", "1 while the run waits for an agent to join."),
     # training
-    Metric("lmres_step", "Newest step that a worker of this node has completed."),
-    Metric("lmres_steps_total", "Completed steps; repeated: again after a recovery.", {"steps": STEPS}),
-    Metric("lmres_training_seconds_total", "Time that new and repeated steps took.", {"steps": STEPS}),
-    Metric("lmres_active_seconds_total", "Time in which this node held a slot."),
-    Metric("lmres_goodput_ratio", "Share of the time with a slot that new steps took, since the agent began."),
-    Metric("lmres_loss", "Loss of the newest step, on one node of the run; missing if it is not finite."),
-    Metric("lmres_update_size", "How far that step has moved a sample of the parameters (root of the mean square)."),
-    Metric("lmres_skipped_steps", "Steps whose updates are left out, in this job and in earlier ones."),
+    Metric("lmres_step", "Newest step completed by a worker on this node."),
+    Metric("lmres_steps_total", "Completed steps, either new or repeated after a recovery.", {"steps": STEPS}),
+    Metric("lmres_training_seconds_total", "Time spent in new and in repeated steps.", {"steps": STEPS}),
+    Metric("lmres_active_seconds_total", "Time during which this node was active (held a slot)."),
+    Metric("lmres_goodput_ratio", "Fraction of this node's active time spent in new steps, since the agent started."),
+    Metric("lmres_loss", "Loss of the newest step, reported by one node of the run; absent if it is not finite."),
+    Metric("lmres_update_size", "Root mean square of the newest step's update, over a sample of the parameters."),
+    Metric("lmres_skipped_steps", "Steps whose optimizer updates are skipped, including those of earlier jobs."),
     # failures
     Metric(
         "lmres_faults_total",
-        "Faults that were detected in the run.",
+        "Faults detected in the run.",
         {"failure_class": CLASSES, "verdict": ("attributed", "inconclusive")},
     ),
     Metric(
         "lmres_recoveries_total",
-        "Recovery plans of the run, without its start, its end, rehearsals, rollbacks and growth.",
+        "Recovery plans of the run, excluding its start, its end, rehearsals, rollbacks and scale-ups.",
         {"failure_class": CLASSES, "action": ACTIONS},
     ),
     Metric(
         "lmres_recovery_seconds_total",
-        "Time that recoveries took on this node.",
+        "Time that this node spent in recoveries.",
         {"failure_class": CLASSES, "phase": PHASES},
     ),
     Metric(
         "lmres_bad_numbers_total",
-        "Bad numbers that were found in the run. recover: a plan follows; report: training goes on.",
+        "Non-finite values and loss anomalies in the run. recover: triggers a recovery; report: training continues.",
         {"trouble": ("nonfinite", "spike", "shift"), "reaction": ("recover", "report")},
     ),
-    Metric("lmres_steps_lost_total", "Steps that the recoveries of this node have lost."),
+    Metric("lmres_steps_lost_total", "Steps lost in the recoveries of this node."),
     Metric(
         "lmres_recovery_level",
-        "1 for the level at which this node last came back, 0 for the others.",
+        "1 for the resume level of this node's last recovery, 0 for the other levels.",
         {"level": tuple(LEVELS)},
     ),
     # the training state
-    Metric("lmres_unprotected", "1 while this node trains without captures that can be restored."),
+    Metric("lmres_unprotected", "1 while this node trains without restorable snapshots."),
     Metric(
         "lmres_kept_step",
-        "Newest step that every rank can restore from memory, that has been verified, or that is in files.",
+        "Newest step that is in memory for all ranks (restorable), checked for corruption (verified), "
+        "or in a checkpoint (durable).",
         {"state": KEPT},
     ),
-    Metric("lmres_lag_steps", "Completed steps since the kept one.", {"state": KEPT}),
-    Metric("lmres_worst_lag_seconds", "Most training time that a fault would have cost in the last minute."),
-    Metric("lmres_worst_lag_steps", "Most steps that a fault would have cost in the last minute."),
-    Metric("lmres_safe_after_seconds", "Longest time from a capture until it was safe, in the last minute."),
-    Metric("lmres_state_copies", "Copies of this node's newest state in memory, its own included."),
-    Metric("lmres_state_copies_wanted", "Copies that the policy asks for."),
-    Metric("lmres_vault_memory_bytes", "Memory that the vault of this node uses."),
-    Metric("lmres_vault_memory_limit_bytes", "Memory that the vault of this node may use."),
+    Metric(
+        "lmres_lag_steps", "Steps completed since the newest restorable, verified or durable step.", {"state": KEPT}
+    ),
+    Metric("lmres_worst_lag_seconds", "Maximum training time that a fault would have cost in the last minute."),
+    Metric("lmres_worst_lag_steps", "Maximum number of steps that a fault would have cost in the last minute."),
+    Metric("lmres_safe_after_seconds", "Maximum time until a snapshot could survive a node loss, in the last minute."),
+    Metric("lmres_state_copies", "In-memory copies of this node's newest snapshot, including the local one."),
+    Metric("lmres_state_copies_wanted", "Number of in-memory snapshot copies that the policy requests."),
+    Metric("lmres_vault_memory_bytes", "Memory used by this node's vault, the process that holds its snapshots."),
+    Metric(
+        "lmres_vault_memory_limit_bytes", "Memory limit of this node's vault, the process that holds its snapshots."
+    ),
     Metric(
         "lmres_protection_cost_ratio",
-        "Share of the time that protection takes on one rank. captures and replays are timed, the rest estimated.",
+        "Overhead of lmres as a fraction of one rank's time; measured for captures and replays, otherwise estimated.",
         {"source": SOURCES},
     ),
     # quorum mode
-    Metric("lmres_quorum_replicas", "Replicas that take part in the training."),
-    Metric("lmres_quorum_changes_total", "Changes of the replicas that take part."),
-    Metric("lmres_quorum_epoch", "Number of the newest epoch."),
-    Metric("lmres_quorum_starts", "How often the workers of this replica were started."),
-    Metric("lmres_quorum_heals_from", "The replica that gives this one its state now."),
-    Metric("lmres_quorum_untrained_ratio", "Share of the batches whose replica was missing."),
+    Metric("lmres_quorum_replicas", "Number of replicas in the quorum."),
+    Metric("lmres_quorum_changes_total", "Changes of the quorum's membership."),
+    Metric("lmres_quorum_epoch", "Number of the newest membership epoch (the quorum id)."),
+    Metric("lmres_quorum_starts", "Number of times that this replica's workers were started."),
+    Metric("lmres_quorum_heals_from", "Replica from which this replica is currently receiving the training state."),
+    Metric("lmres_quorum_untrained_ratio", "Fraction of batches skipped because their replica was not in the quorum."),
 )
 
 
@@ -164,25 +169,31 @@ class StepTracker:
         lost if the workers fail before they complete it."""
         if generation != self._generation or step is None or step <= self._step:
             return Trained()
-        span_s = (now_ms - self._at_ms) / 1000 if self._at_ms is not None else 0.0
+
+        elapsed_s = 0.0
+        if self._at_ms is not None:
+            elapsed_s = (now_ms - self._at_ms) / 1000
         steps = step - self._step
-        new = max(0, step - max(self.reached, self._step))
+        new_steps = max(0, step - max(self.reached, self._step))
+
         self.reached = max(self.reached, step)
         self._step = step
         self._at_ms = now_ms
-        new_s = span_s * new / steps
-        return Trained(new_steps=new, repeated_steps=steps - new, new_s=new_s, repeated_s=span_s - new_s)
+
+        new_s = elapsed_s * new_steps / steps
+        return Trained(new_steps=new_steps, repeated_steps=steps - new_steps, new_s=new_s, repeated_s=elapsed_s - new_s)
 
 
 class Figures:
     """The values of one agent's metrics. A value that is not known is missing."""
 
     def __init__(self) -> None:
-        self._counts: Values = {
-            metric.name: dict.fromkeys(product(*metric.labels.values()), 0.0)
-            for metric in METRICS
-            if metric.kind == "counter"
-        }
+        self._counts: Values = {}
+        for metric in METRICS:
+            if metric.kind == "counter":
+                label_combinations = product(*metric.labels.values())
+                self._counts[metric.name] = dict.fromkeys(label_combinations, 0.0)
+
         self._gauges: Values = {"lmres_role": _chosen("joining", ROLES)}
         self._epoch: Values = {}
         self._classes: dict[int, str] = {}
@@ -196,8 +207,10 @@ class Figures:
 
     def add_event(self, event: EventFields) -> None:
         """Count an event of this agent."""
-        known: str = event.get("failure_class", "")  # another version of this package may report others
-        failure_class: str = known if known in CLASSES else "unknown"
+        failure_class: str = event.get("failure_class", "")
+        if failure_class not in CLASSES:  # another version of this package may report others
+            failure_class = "unknown"
+
         match event["event"]:
             case "training_resumed":
                 self._steps.resume(event["generation"], event["step"])
@@ -229,54 +242,48 @@ class Figures:
             self._count("lmres_active_seconds_total", by=(now_ms - self._answered_ms) / 1000)
         self._answered_ms = now_ms
         self._had_slot = has_slot
+
         if plan is not None and plan.cause is not None:  # a standby has not seen the steps of the others
             self._steps.reached = max(self._steps.reached, plan.cause.step or 0, plan.steps_made)
-        trained = self._steps.look(inputs.workers_generation, lease.step, now_ms)
-        self._count("lmres_steps_total", "new", by=trained.new_steps)
-        self._count("lmres_steps_total", "repeated", by=trained.repeated_steps)
-        self._count("lmres_training_seconds_total", "new", by=trained.new_s)
-        self._count("lmres_training_seconds_total", "repeated", by=trained.repeated_s)
+        progress = self._steps.look(inputs.workers_generation, lease.step, now_ms)
+        self._count("lmres_steps_total", "new", by=progress.new_steps)
+        self._count("lmres_steps_total", "repeated", by=progress.repeated_steps)
+        self._count("lmres_training_seconds_total", "new", by=progress.new_s)
+        self._count("lmres_training_seconds_total", "repeated", by=progress.repeated_s)
+
         if lease.keeping is not self._keeping:  # the vault was asked just now; only now its steps can be compared
             self._keeping = lease.keeping
-            self._kept = _kept(lease.keeping, lease.step) if lease.keeping is not None else {}
-        levels = [fact.level for fact in inputs.facts if isinstance(fact, Recovered) and fact.level]
-        is_exposed = any(isinstance(fact, Unprotected) and fact.reason for fact in inputs.facts)
-        points = lease.losses.points if lease.losses is not None and has_slot else ()
-        if points and points[-1].generation == inputs.workers_generation:
-            curve = lease.losses
-        else:
-            curve = None
-        self._gauges = {
-            "lmres_recovery_level": _chosen(levels[-1], LEVELS) if levels else {},
-            "lmres_role": _chosen(outcome.standing, ROLES),
-            **_plain(
-                lmres_slot=slot,
-                lmres_generation=plan.generation if plan is not None else None,
-                lmres_restarts_left=inputs.restarts_left,
-                lmres_waiting_for_node=outcome.alert,
-                lmres_unprotected=is_exposed if has_slot else None,
-                lmres_step=lease.step if has_slot else None,
-                lmres_loss=curve.points[-1].loss if curve is not None else None,
-                lmres_update_size=curve.update if curve is not None else None,
-                lmres_skipped_steps=sum(last - first + 1 for first, last in plan.skipped) if plan is not None else None,
-            ),
-            **self._kept,
-            **(_of_replica(plan, inputs) if plan is not None else {}),
-        }
+            if lease.keeping is None:
+                self._kept = {}
+            else:
+                self._kept = _kept(lease.keeping, lease.step)
+
+        gauges = _plain(lmres_slot=slot, lmres_restarts_left=inputs.restarts_left, lmres_waiting_for_node=outcome.alert)
+        levels = [report.level for report in inputs.facts if isinstance(report, Recovered) and report.level]
+        gauges["lmres_recovery_level"] = _chosen(levels[-1], LEVELS) if levels else {}
+        gauges["lmres_role"] = _chosen(outcome.standing, ROLES)
+        gauges |= self._kept
+        if has_slot:
+            gauges |= _training_gauges(inputs)
+        if plan is not None:
+            skipped_steps = sum(last - first + 1 for first, last in plan.skipped)
+            gauges |= _plain(lmres_generation=plan.generation, lmres_skipped_steps=skipped_steps)
+            gauges |= _of_replica(plan, inputs)
+        self._gauges = gauges
 
     def values(self, now_ms: int) -> Values:
         """Return the values at this time."""
+        values = {name: dict(series) for name, series in self._counts.items()}
+        values |= self._gauges
+        values |= self._epoch
+        if self._answered_ms:
+            values |= _plain(lmres_heartbeat_age_seconds=(now_ms - self._answered_ms) / 1000)
+
         active_s = self._counts["lmres_active_seconds_total"][()]
-        new_s = self._counts["lmres_training_seconds_total"]["new",]
-        return {
-            **{name: dict(series) for name, series in self._counts.items()},
-            **self._gauges,
-            **self._epoch,
-            **_plain(
-                lmres_heartbeat_age_seconds=(now_ms - self._answered_ms) / 1000 if self._answered_ms else None,
-                lmres_goodput_ratio=min(1.0, new_s / active_s) if new_s and active_s else None,
-            ),
-        }
+        new_s = self._counts["lmres_training_seconds_total"][("new",)]
+        if new_s and active_s:
+            values |= _plain(lmres_goodput_ratio=min(1.0, new_s / active_s))
+        return values
 
     def _count(self, name: str, *labels: str, by: float = 1.0) -> None:
         self._counts[name][labels] += by
@@ -284,7 +291,7 @@ class Figures:
 
 def _chosen(value: str, among: Iterable[str]) -> dict[tuple[str, ...], float]:
     """Return 1 for this value of a label, and 0 for the others."""
-    return {(each,): float(each == value) for each in among}
+    return {(choice,): float(choice == value) for choice in among}
 
 
 def _plain(**values: float | None) -> Values:
@@ -292,30 +299,51 @@ def _plain(**values: float | None) -> Values:
     return {name: {(): float(value)} for name, value in values.items() if value is not None}
 
 
+def _training_gauges(inputs: Inputs) -> Values:
+    is_unprotected = any(isinstance(report, Unprotected) and report.reason for report in inputs.facts)
+    gauges = _plain(lmres_unprotected=is_unprotected, lmres_step=inputs.lease.step)
+
+    curve = inputs.lease.losses
+    if curve is not None and curve.points:
+        newest_point = curve.points[-1]
+        if newest_point.generation == inputs.workers_generation:
+            gauges |= _plain(lmres_loss=newest_point.loss, lmres_update_size=curve.update)
+    return gauges
+
+
 def _of_replica(plan: Plan, inputs: Inputs) -> Values:
     """Return the mode, and the metrics of this node's replica if it has one."""
-    mode = MODES[bool(plan.generations) or plan.group is not None]
-    told = inputs.lease.participation or Participation()
-    has_stepped = any(isinstance(fact, Stepped) and fact.generation == plan.generation for fact in inputs.facts)
-    batches, missed = told.counts(inputs.lease.step or 0)
-    return {
-        "lmres_mode": _chosen(mode, MODES),
-        **_plain(
-            lmres_quorum_starts=plan.starts,
-            lmres_quorum_heals_from=None if has_stepped else told.sender,
-            lmres_quorum_untrained_ratio=missed / batches if batches and told.replicas > 1 else None,
-        ),
-    }
+    is_quorum = bool(plan.generations) or plan.group is not None
+    gauges = _plain(lmres_quorum_starts=plan.starts)
+    gauges["lmres_mode"] = _chosen("quorum" if is_quorum else "restart", MODES)
+
+    participation = inputs.lease.participation or Participation()
+    has_stepped = any(isinstance(report, Stepped) and report.generation == plan.generation for report in inputs.facts)
+    if not has_stepped:
+        gauges |= _plain(lmres_quorum_heals_from=participation.sender)
+
+    batches, missed_batches = participation.counts(inputs.lease.step or 0)
+    if batches and participation.replicas > 1:
+        gauges |= _plain(lmres_quorum_untrained_ratio=missed_batches / batches)
+    return gauges
 
 
 def _kept(keeping: VaultSummary, step: int | None) -> Values:
     """Return the metrics about the training state that a vault keeps. ``step``: the newest completed one."""
-    newest = dict(zip(KEPT, (keeping.safe_step, keeping.verified_step, keeping.durable_step), strict=True))
-    kept: dict[tuple[str, ...], float] = {(name,): at for name, at in newest.items() if at is not None}
+    newest_steps = (keeping.safe_step, keeping.verified_step, keeping.durable_step)
+    kept_steps: dict[tuple[str, ...], float] = {}
+    lag_steps: dict[tuple[str, ...], float] = {}
+    for label, kept_step in zip(KEPT, newest_steps, strict=True):
+        if kept_step is None:
+            continue
+        kept_steps[(label,)] = kept_step
+        if step is not None:
+            lag_steps[(label,)] = max(0, step - kept_step)
+
     return {
         "lmres_protection_cost_ratio": {(name,): cost for name, cost in keeping.overhead.items() if name in SOURCES},
-        "lmres_kept_step": kept,
-        "lmres_lag_steps": {name: max(0, step - at) for name, at in kept.items()} if step is not None else {},
+        "lmres_kept_step": kept_steps,
+        "lmres_lag_steps": lag_steps,
         **_plain(
             lmres_worst_lag_seconds=keeping.lag_s,
             lmres_worst_lag_steps=keeping.lag_steps,

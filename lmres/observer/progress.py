@@ -15,36 +15,60 @@ from lmres.rendezvous.protocol.view import View
 def current_step(view: View, node_id: str, reported: int | None) -> int | None:
     """Return the step of an active node: until its new workers have made one, the one that they restore."""
     plan = view.newest_plan()
-    if plan is None or plan.action == "stop":
-        return max(reported or 0, plan.recovery_step if plan is not None else 0) or reported
+    heartbeat_step = reported or 0
+    if plan is None:
+        return max(heartbeat_step, 0) or reported
+    if plan.action == "stop":
+        return max(heartbeat_step, plan.recovery_step) or reported
+
     if plan.group is not None:  # the plan of a replica does not know the step at which the others give it their state
         stepped = view.get(Stepped, plan.generation, node_id)
         if stepped is None:
             return None
-        return max(reported or 0, stepped.step)
+        return max(heartbeat_step, stepped.step)
+
     if plan.from_generation == 0:
-        return max(reported or 0, plan.recovery_step) or reported
-    has_stepped = view.get(Recovered, plan.generation, node_id) is not None or 0 < plan.steps_made < (reported or 0)
-    return max((reported or 0) if has_stepped else 0, plan.recovery_step) or None
+        return max(heartbeat_step, plan.recovery_step) or reported
+
+    has_recovered = view.get(Recovered, plan.generation, node_id) is not None
+    is_past_previous_workers = 0 < plan.steps_made < heartbeat_step
+    if not has_recovered and not is_past_previous_workers:
+        heartbeat_step = 0
+    return max(heartbeat_step, plan.recovery_step) or None
 
 
 def unwritten(view: View) -> list[tuple[str, str]]:
     """Return the nodes that have failed to write the last state of a run that is over, each with the reason."""
-    if (plan := last_orders(view)) is None:
+    plan = last_orders(view)
+    if plan is None:
         return []
-    saved = {node_id: each.problem for node_id, each in view.by_node(Saved, plan.generation).items()}
-    found = ((n, saved.get(n, "the node is gone" if view.gone(n) else "")) for n in sorted({*plan.writers.values()}))
-    return [(node_id, f"the last state is not in files: {why}") for node_id, why in found if why]
+
+    reports = view.by_node(Saved, plan.generation)
+    failures = []
+    for node_id in sorted(set(plan.writers.values())):
+        problem = ""
+        if node_id in reports:
+            problem = reports[node_id].problem
+        elif view.gone(node_id):
+            problem = "the node is gone"
+        if problem:
+            failures.append((node_id, f"failed to write the final checkpoint: {problem}"))
+    return failures
 
 
 def last_step(view: View) -> int | None:
     """Return the step that the end of the run leaves in files, None if it leaves no new one."""
-    if (plan := last_orders(view)) is None or unwritten(view):
+    plan = last_orders(view)
+    if plan is None or unwritten(view):
         return None
-    aside = [part.set_aside[0] for part in plan.parts or (plan,) if part.set_aside and plan.cause is None]
     if plan.writers:
         return plan.recovery_step
-    return max(aside, default=None)
+    if plan.cause is not None:
+        return None
+
+    parts = plan.parts or (plan,)
+    set_aside_keys = [part.set_aside for part in parts if part.set_aside]
+    return max((step for step, _origin in set_aside_keys), default=None)
 
 
 def without_steps(kept: VaultSummary) -> VaultSummary:
@@ -60,16 +84,20 @@ def current_state(
         return without_steps(kept)
     if kept is None or kept.safe_step is None or plan is None or plan.action == "stop":
         return kept
+
     is_deciding = run.name == "recovering" and view.formed(plan.generation) is not None
     if is_deciding or role not in ("active", "standby"):  # the vault of such a node no longer follows the run
         return replace(kept, safe_step=None, verified_step=None, certified_step=None)
-    is_passed = kept.safe_step < plan.recovery_step
-    is_undone = (step or 0) < kept.safe_step <= plan.steps_made
-    is_early = plan.from_generation > 0 and (step or 0) <= plan.recovery_step
-    if not (is_passed or is_undone or is_early):
+
+    run_step = step or 0
+    is_outdated = kept.safe_step < plan.recovery_step
+    is_rolled_back = run_step < kept.safe_step <= plan.steps_made
+    is_resuming = plan.from_generation > 0 and run_step <= plan.recovery_step
+    if not (is_outdated or is_rolled_back or is_resuming):
         return kept
+
     if (kept.verified_step or 0) <= plan.recovery_step:
-        verified = kept.verified_step
+        verified_step = kept.verified_step
     else:
-        verified = None
-    return replace(kept, safe_step=plan.recovery_step or None, verified_step=verified, certified_step=None)
+        verified_step = None
+    return replace(kept, safe_step=plan.recovery_step or None, verified_step=verified_step, certified_step=None)

@@ -89,19 +89,21 @@ def _obstacle(view: View, run_id: str, rule: Callable[[View, Plan, Checkpointing
 
 def _ask(observer: Observer, wanted: Request) -> tuple[RunSnapshot, Request]:
     """Write the request with the next free number, unless one is open. Return the one that is there then."""
-    kind = type(wanted)
+    request_type = type(wanted)
 
     def change(view: View) -> tuple[Request, tuple[str, ...]] | None:
-        last = view.get(kind)
-        if last is not None and last.generation >= wanted.generation and why_declined(view, last) is None:
+        previous = view.get(request_type)
+        if previous is not None and previous.generation >= wanted.generation and why_declined(view, previous) is None:
             return None
-        request = replace(wanted, number=last.number + 1 if last else 1)
+
+        number = previous.number + 1 if previous else 1
+        request = replace(wanted, number=number)
         while why_declined(view, request) is not None:  # the last request can not be read
             request = replace(request, number=request.number + 1)
         return request, ()
 
     snapshot, _ = observer.update(change)
-    request = snapshot.view.get(kind)
+    request = snapshot.view.get(request_type)
     assert request is not None
     return snapshot, request
 
@@ -109,13 +111,16 @@ def _ask(observer: Observer, wanted: Request) -> tuple[RunSnapshot, Request]:
 def _withdraw(observer: Observer, request: Request, why: str) -> View:
     """Decline a request, unless that is done already or a plan has followed it."""
     declined = request.declined(why)
-    next_plan = observer.keys.of(Plan, request.generation + 1)
+    next_plan_key = observer.keys.of(Plan, request.generation + 1)
 
     def change(view: View) -> tuple[object, tuple[str, ...]] | None:
-        is_answered = view.mod_revision(view.keys.of_record(declined)) or view.mod_revision(next_plan)
-        return None if is_answered else (declined, (next_plan,))
+        is_answered = view.mod_revision(view.keys.of_record(declined)) or view.mod_revision(next_plan_key)
+        if is_answered:
+            return None
+        return declined, (next_plan_key,)
 
-    return observer.update(change)[0].view
+    snapshot, _ = observer.update(change)
+    return snapshot.view
 
 
 def _await_result(
@@ -124,36 +129,36 @@ def _await_result(
     """Follow the run from ``snapshot`` until it shows a result. A request that has not begun in time is withdrawn."""
     keys = observer.keys
     run_id = observer.run.run_id
-    end_s = time.monotonic() + timeout_s
+    deadline_s = time.monotonic() + timeout_s
     view = snapshot.view
-    ended = ""
-    while (result := result_of(view, request, run_id, ended)) is None:
+    cutoff_text = ""
+    while (result := result_of(view, request, run_id, cutoff_text)) is None:
         if view.is_over:
-            ended = f"before the run ended ({run_state(view).reason})"
-        elif time.monotonic() >= end_s:
-            ended = f"within {timeout_s:g} s"
+            cutoff_text = f"before the run ended ({run_state(view).reason})"
+        elif time.monotonic() >= deadline_s:
+            cutoff_text = f"within {timeout_s:g} s"
+            reason = f"it did not start {cutoff_text}"
             if isinstance(request, Rehearsal):
-                needs = "; it needs workers that make steps, and no other change"
-            else:
-                needs = ""
-            view = _withdraw(observer, request, f"it has not begun {ended}{needs}")
+                reason += "; it requires that the workers complete steps and that no other restart is pending"
+            view = _withdraw(observer, request, reason)
         else:
             try:
                 observer.wait((keys.ctl, keys.reg, keys.reports), 1_000)
                 snapshot = observer.read_changes(snapshot)
                 view = snapshot.view
             except NoSuchRun as error:
-                ended = f"before the run was out of reach ({error})"
+                cutoff_text = f"before the run became unreachable ({error})"
     return result
 
 
 def _attempts(view: View, plans: tuple[Plan, ...]) -> Iterator[tuple[int, tuple[Recovered, ...], Recovered]]:
     """Yield the plans on which all nodes have reported: their number from 1, the reports, and the worst report."""
-    for number, plan in enumerate(plans, start=1):
+    for attempt, plan in enumerate(plans, start=1):
         reports = recoveries(view, plan.generation)
         worst = lowest(reports)
-        if worst is not None and len(reports) >= len((plan.parts or (plan,))[0].active):
-            yield number, reports, worst
+        group_plan = plan.parts[0] if plan.parts else plan
+        if worst is not None and len(reports) >= len(group_plan.active):
+            yield attempt, reports, worst
 
 
 # -- a rehearsal ------------------------------------------------------------------------------------------------------
@@ -174,53 +179,81 @@ def rehearse(observer: Observer, reason: str, timeout_s: float) -> RehearsalResu
 
 def rehearsal_result(view: View, request: Rehearsal, run_id: str, ended: str = "") -> RehearsalResult | None:
     """See ``ResultOf``."""
-    declined = why_declined(view, request)
+    decline_reason = why_declined(view, request)
     plans = view.plans_after(request.generation)
-    if declined is not None:
-        return _no_rehearsal(run_id, declined)
+    if decline_reason is not None:
+        return _no_rehearsal(run_id, decline_reason)
     if not plans:
         if not ended:
             return None
-        return _no_rehearsal(run_id, f"it has not begun {ended}")
-    if not plans[0].rehearsal:
-        return _no_rehearsal(run_id, f"another plan came first: {plans[0].reason}")
-    step = plans[0].recovery_step
-    group = plans[0].parts[0].group if plans[0].parts else None
-    own = tuple(plan for plan in plans if group is None or plan.generations[group] == plan.generation)
-    for attempts, reports, worst in _attempts(view, own):
-        is_compared = worst.level == "exact" and group is None and any(r.proved_by is None for r in reports)
-        if is_compared and (is_unproved(own[attempts].cause) if own[attempts:] else not view.is_over):
-            continue
+        return _no_rehearsal(run_id, f"it did not start {ended}")
+
+    first_plan = plans[0]
+    if not first_plan.rehearsal:
+        return _no_rehearsal(run_id, f"another plan was committed first: {first_plan.reason}")
+
+    step = first_plan.recovery_step
+    group = first_plan.parts[0].group if first_plan.parts else None
+    group_plans = tuple(plan for plan in plans if group is None or plan.generations[group] == plan.generation)
+    for attempts, reports, worst in _attempts(view, group_plans):
+        is_verifying = worst.level == "exact" and group is None and any(report.proved_by is None for report in reports)
+        if is_verifying:
+            later_plans = group_plans[attempts:]
+            if later_plans and is_unproved(later_plans[0].cause):
+                continue  # the verification failed, so a later attempt decides
+            if not later_plans and not view.is_over:
+                continue  # the verification is still running
+
         total_s = slowest_s(reports)
-        lost = most_steps_lost(reports)
-        if worst.level:
-            how = f"at the level {worst.level}"
-        else:
-            how = "at a level that is not known"
-        if group is None:
-            who = "the workers"
-        else:
-            who = f"the workers of replica {group}"
-        message = f"{who} restarted at step {step} and came back {how}"
-        message += f" in {total_s:.1f} s" if total_s is not None else ""
-        message += f", at attempt {attempts} (see lmres incidents)" if attempts > 1 else ""
-        message += f"; {counted(lost, 'step is', 'steps are')} repeated" if lost else ""
-        message += f"; the resume is proved, by {worst.proved_by}" if worst.proved_by else ""
-        message += f": {worst.reason}" if worst.reason else ""
-        found = _rehearsed(run_id, own[:attempts], worst.reason, message)
-        level = worst.level or None
-        proved_by = worst.proved_by or ""
-        return replace(found, level=level, steps_lost=lost, total_s=total_s, proved_by=proved_by)
-    reason = f"not all workers have made a step {ended}"
+        steps_lost = most_steps_lost(reports)
+        workers = "the workers"
+        if group is not None:
+            workers += f" of replica {group}"
+        message = f"{workers} restarted at step {step} and {_describe_resume(worst, total_s, attempts, steps_lost)}"
+        return replace(
+            _rehearsed(run_id, group_plans[:attempts], worst.reason, message),
+            level=worst.level or None,
+            steps_lost=steps_lost,
+            total_s=total_s,
+            proved_by=worst.proved_by or "",
+        )
+
     if not ended:
         return None
+    reason = f"not all workers completed a step {ended}"
     return _rehearsed(run_id, plans, reason, f"the workers restarted at step {step}, but {reason}")
 
 
+def _describe_resume(worst: Recovered, total_s: float | None, attempts: int, steps_lost: int | None) -> str:
+    if worst.level:
+        text = f"resumed at the level {worst.level}"
+    else:
+        text = "resumed at an unknown level"
+
+    if total_s is not None:
+        text += f" in {total_s:.1f} s"
+    if attempts > 1:
+        text += f", at attempt {attempts} (see lmres incidents)"
+    if steps_lost:
+        text += f"; {counted(steps_lost, 'step is', 'steps are')} repeated"
+    if worst.proved_by:
+        text += f"; the resume was verified (strategy: {worst.proved_by})"
+    if worst.reason:
+        text += f": {worst.reason}"
+    return text
+
+
 def _rehearsed(run_id: str, plans: tuple[Plan, ...], reason: str, message: str) -> RehearsalResult:
-    starts = [plan for plan in plans if plan.action != "stop"]
-    found = RehearsalResult(run_id=run_id, restarted=True, reason=reason, message=message)
-    return replace(found, generation=starts[-1].generation, step=starts[0].recovery_step, attempts=len(starts))
+    restart_plans = [plan for plan in plans if plan.action != "stop"]
+    return RehearsalResult(
+        run_id=run_id,
+        restarted=True,
+        reason=reason,
+        generation=restart_plans[-1].generation,
+        step=restart_plans[0].recovery_step,
+        attempts=len(restart_plans),
+        message=message,
+    )
 
 
 def _no_rehearsal(run_id: str, reason: str) -> RehearsalResult:
@@ -239,14 +272,18 @@ def roll_back(observer: Observer, step: int, reason: str, timeout_s: float, skip
     view = observer.read().view
     if obstacle := _obstacle(view, run_id, obstacle_to_rollback):
         return _no_rollback(run_id, step, obstacle)
-    with ExitStack() as held:
+
+    with ExitStack() as stack:
         # A host that can not reach the vaults may still ask: if the step goes before they freeze, the run declines.
         with suppress(VaultError):
-            held.enter_context(RunVaults.of(observer.run, view).hold(step))
-        wanted = Rollback(number=1, generation=view.generation, step=step, reason=reason, skip=skip or None)
-        snapshot, request = _ask(observer, wanted)
-        if (request.step, request.skip) != (step, wanted.skip):
-            return _no_rollback(run_id, step, f"a rollback to step {request.step} is under way ({request.reason})")
+            stack.enter_context(RunVaults.of(observer.run, view).hold(step))
+
+        new_request = Rollback(number=1, generation=view.generation, step=step, reason=reason, skip=skip or None)
+        snapshot, request = _ask(observer, new_request)
+        if (request.step, request.skip) != (step, new_request.skip):
+            conflict = f"a rollback to step {request.step} is already in progress ({request.reason})"
+            return _no_rollback(run_id, step, conflict)
+
         try:
             return _await_result(observer, snapshot, request, rollback_result, timeout_s)
         except KeyboardInterrupt:
@@ -256,44 +293,72 @@ def roll_back(observer: Observer, step: int, reason: str, timeout_s: float, skip
 
 def rollback_result(view: View, request: Rollback, run_id: str, ended: str = "") -> RollbackResult | None:
     """See ``ResultOf``."""
-    declined = why_declined(view, request)
+    decline_reason = why_declined(view, request)
     plans = view.plans_after(request.generation)
-    if declined is not None:
-        return _no_rollback(run_id, request.step, declined)
+    if decline_reason is not None:
+        return _no_rollback(run_id, request.step, decline_reason)
     if not plans:
         if not ended:
             return None
-        return _no_rollback(run_id, request.step, f"it has not begun {ended}", then="")
-    if not plans[0].rollback:
-        return _no_rollback(run_id, request.step, f"another plan came first ({plans[0].reason}); ask again", then="")
+        return _no_rollback(run_id, request.step, f"it did not start {ended}", is_training=False)
+
+    first_plan = plans[0]
+    if not first_plan.rollback:
+        reason = f"another plan was committed first ({first_plan.reason}); try again"
+        return _no_rollback(run_id, request.step, reason, is_training=False)
+
     for attempts, reports, worst in _attempts(view, plans):
         plan = plans[attempts - 1]
-        total_s = slowest_s(reports)
-        if plan.recovery_step != request.step and plan.recovery_origin < plans[0].origin:
-            return _restarted(run_id, plans[0], f"the run could not continue from it: {plan.reason}")
+        if plan.recovery_step != request.step and plan.recovery_origin < first_plan.origin:
+            return _restarted(run_id, first_plan, f"the run could not resume from that step: {plan.reason}")
         if worst.level and worst.level not in RESTORED:
-            why = f"the program went on at the level {worst.level}: {worst.reason}"
+            reason = f"the program resumed at the level {worst.level}: {worst.reason}"
             if worst.level == "own_checkpoint":
-                why += f"; move the program's checkpoints after step {request.step} away, and ask again"
-            return _restarted(run_id, plans[0], why)
-        found = replace(_restarted(run_id, plans[0], worst.reason), generation=plan.generation)
-        message = f"the run went back from step {found.from_step} to step {request.step}"
-        message += f", at the level {worst.level}" if worst.level else ""
-        message += f", in {total_s:.1f} s" if total_s is not None else ""
-        message += f": {worst.reason}" if worst.reason else ""
-        message += f"; {left_out(((request.step + 1, request.step + request.skip),))}" if request.skip else ""
-        message += f"; the state of step {found.set_aside_step} is set aside in files" if found.set_aside_step else ""
-        return replace(found, rolled_back=True, level=worst.level or None, total_s=total_s, message=message)
+                reason += f"; move the program's checkpoints after step {request.step} away, and try again"
+            return _restarted(run_id, first_plan, reason)
+
+        result = replace(
+            _restarted(run_id, first_plan, worst.reason),
+            generation=plan.generation,
+            rolled_back=True,
+            level=worst.level or None,
+            total_s=slowest_s(reports),
+        )
+        return replace(result, message=_describe_rollback(request, result))
+
     if not ended:
         return None
-    return _restarted(run_id, plans[0], f"not all workers have made a step {ended}")
+    return _restarted(run_id, first_plan, f"not all workers completed a step {ended}")
 
 
-def _no_rollback(run_id: str, step: int, reason: str, then: str = ", training goes on") -> RollbackResult:
-    return RollbackResult(run_id=run_id, step=step, reason=reason, message=f"no rollback{then}: {reason}")
+def _describe_rollback(request: Rollback, result: RollbackResult) -> str:
+    text = f"the run rolled back from step {result.from_step} to step {request.step}"
+    if result.level:
+        text += f", at the level {result.level}"
+    if result.total_s is not None:
+        text += f", in {result.total_s:.1f} s"
+    if result.reason:
+        text += f": {result.reason}"
+    if request.skip:
+        skipped_range = (request.step + 1, request.step + request.skip)
+        text += f"; {left_out((skipped_range,))}"
+    if result.set_aside_step:
+        text += f"; the state of step {result.set_aside_step} is set aside in files"
+    return text
+
+
+def _no_rollback(run_id: str, step: int, reason: str, *, is_training: bool = True) -> RollbackResult:
+    outcome = "no rollback"
+    if is_training:
+        outcome += ", training continues"
+    return RollbackResult(run_id=run_id, step=step, reason=reason, message=f"{outcome}: {reason}")
 
 
 def _restarted(run_id: str, plan: Plan, reason: str) -> RollbackResult:
+    set_aside_step = None
+    if plan.set_aside is not None:
+        set_aside_step, _origin = plan.set_aside
+
     return RollbackResult(
         run_id=run_id,
         step=plan.recovery_step,
@@ -301,6 +366,6 @@ def _restarted(run_id: str, plan: Plan, reason: str) -> RollbackResult:
         reason=reason,
         generation=plan.generation,
         from_step=plan.steps_made,
-        set_aside_step=None if plan.set_aside is None else plan.set_aside[0],
-        message=f"the workers were restarted to go back to step {plan.recovery_step}, but {reason}",
+        set_aside_step=set_aside_step,
+        message=f"the workers were restarted to roll back to step {plan.recovery_step}, but {reason}",
     )

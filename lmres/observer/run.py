@@ -73,10 +73,10 @@ def run_policy(config: RunConfig | None) -> Policy | None:
 
     The agents may have another version of this package: unknown fields are ignored, missing ones have their defaults.
     """
-    try:
-        if config is not None and config.policy:
-            return msgspec.json.decode(config.policy, type=Policy)
+    if config is None or not config.policy:
         return None
+    try:
+        return msgspec.json.decode(config.policy, type=Policy)
     except msgspec.DecodeError:
         return None
 
@@ -84,15 +84,15 @@ def run_policy(config: RunConfig | None) -> Policy | None:
 def next_decisions(view: View) -> Decisions:
     """Return what the agents would decide now. What only their clocks and vaults know is missing here."""
 
-    def decided() -> Decisions:
+    def forecast() -> Decisions:
         policy = run_policy(view.config)
         if policy is None:
             return {None: decide(view, Recovery(), ClockFacts())}
         quorum = policy.quorum if policy.mode == "quorum" else None
-        watched = policy.detection.enabled
-        return decide_run(view, quorum, policy.recovery, lambda _: ClockFacts(), Checkpointing(), watched=watched)
+        has_detection = policy.detection.enabled
+        return decide_run(view, quorum, policy.recovery, lambda _: ClockFacts(), Checkpointing(), watched=has_detection)
 
-    return view.derived("forecast", decided)
+    return view.derived("forecast", forecast)
 
 
 def reason_of(decision: Decision | None) -> str:
@@ -109,23 +109,29 @@ def replica_state(view: View, own: View) -> ReplicaState:
     epoch = view.get(Epoch) or Epoch(number=0, members=())
     group = own.group
     done = own.by_node(Done, own.generation)
+    missing = []
     if plan is not None:
-        missing = [n for n in plan.active if not own.is_live(n.node_id, n.incarnation)]
-    else:
-        missing = []
-    rules: dict[ReplicaState, bool] = {  # the first that holds counts
-        "stopped": plan is not None and plan.action == "stop",
-        "finished": have_all(own, Done),
-        "lost": any(n.node_id and n.node_id not in done for n in missing),
-        "empty": any(not n.node_id for n in missing),
-        "recovering": own.has_failed() or isinstance(next_decisions(view).get(group), Commit),
-        "leaving": was_asked(own),
-        "training": group in training(view) or bool(done) or group in epoch.finished,
-        "left_out": have_all(own, Stepped),
-        "healing": own.generation > 1 and group in epoch.slots and bool(training(view)),
-        "starting": True,
-    }
-    return next(state for state, holds in rules.items() if holds)
+        missing = [node for node in plan.active if not own.is_live(node.node_id, node.incarnation)]
+
+    if plan is not None and plan.action == "stop":
+        return "stopped"
+    if have_all(own, Done):
+        return "finished"
+    if any(node.node_id and node.node_id not in done for node in missing):
+        return "lost"
+    if any(not node.node_id for node in missing):
+        return "empty"
+    if own.has_failed() or isinstance(next_decisions(view).get(group), Commit):
+        return "recovering"
+    if was_asked(own):
+        return "leaving"
+    if group in training(view) or done or group in epoch.finished:
+        return "training"
+    if have_all(own, Stepped):
+        return "left_out"
+    if own.generation > 1 and group in epoch.slots and training(view):
+        return "healing"
+    return "starting"
 
 
 def run_state(view: View) -> RunState:
@@ -136,6 +142,7 @@ def run_state(view: View) -> RunState:
         return _ended(view, finished.exit_code, finished.reason)
     if plan is not None and plan.action == "stop":
         return _ended(view, plan.exit_code, plan.reason)
+
     decision = next_decisions(view)[None]
     if not isinstance(decision, Commit | Wait):
         return _ended(view, decision.exit_code, decision.reason)
@@ -143,45 +150,64 @@ def run_state(view: View) -> RunState:
         return RunState(name="forming" if plan is None else "recovering", reason=decision.plan.reason)
     if plan is None:
         return RunState(name="forming", reason=decision.reason)
-    for each in next_decisions(view).values():
-        if isinstance(each, Wait) and each.for_standby:
-            return RunState(name="waiting_for_standby", reason=each.reason)
+
+    for group_decision in next_decisions(view).values():
+        if isinstance(group_decision, Wait) and group_decision.for_standby:
+            return RunState(name="waiting_for_standby", reason=group_decision.reason)
     if plan.generations:
         return _of_replicas(view, decision)
+
     if view.formed(plan.generation) is None:
         ready = view.by_node(Ready, plan.generation)
-        missing = ", ".join(n.node_id for n in plan.active if n.node_id not in ready)
+        missing = ", ".join(node.node_id for node in plan.active if node.node_id not in ready)
         if missing:
             reason = f"waiting for these nodes to be ready: {missing}"
         else:
             reason = "the worker group is forming"
         return RunState(name="recovering" if plan.generation > 1 else "forming", reason=reason)
+
     counts_steps = view.config is not None and view.config.policy is not None
     is_resuming = counts_steps and plan.generation > 1 and not recoveries(view, plan.generation)
-    reason = f"generation {plan.generation} has started, but has not finished a step yet"
-    return RunState(name="running", reason=reason if is_resuming else decision.reason)
+    if is_resuming:
+        reason = f"generation {plan.generation} has started, but has not finished a step yet"
+        return RunState(name="running", reason=reason)
+    return RunState(name="running", reason=decision.reason)
 
 
 def _ended(view: View, code: int | None, reason: str) -> RunState:
-    name: State = "stopped" if was_stopped(view, code) else "succeeded" if code == 0 else "failed"
-    return RunState(name=name, reason=reason)
+    if was_stopped(view, code):
+        return RunState(name="stopped", reason=reason)
+    if code == 0:
+        return RunState(name="succeeded", reason=reason)
+    return RunState(name="failed", reason=reason)
 
 
 def _of_replicas(view: View, wait: Wait) -> RunState:
     """Return the state of a run in ``mode: quorum``. It is running as long as enough replicas train."""
-    used = [own for own in group_views(view) if (plan := own.newest_plan()) is not None and plan.starts]
-    states = [replica_state(view, own) for own in used]
+    started = []
+    replicas_by_state: dict[ReplicaState, list[int | None]] = {}
+    for group_records in group_views(view):
+        plan = group_records.newest_plan()
+        if plan is not None and plan.starts:
+            started.append(group_records)
+            state = replica_state(view, group_records)
+            replicas_by_state.setdefault(state, []).append(group_records.group)
+
+    reason = wait.reason
+    for state, replicas in replicas_by_state.items():
+        if state != "training":
+            reason += f"; {state.replace('_', ' ')}: replica {some_names(replicas)}"
+
+    if view.generation == 1 and set(replicas_by_state) <= {"starting", "training"}:
+        if all(group_records.formed(1) for group_records in started):
+            return RunState(name="running", reason=reason)
+        return RunState(name="forming", reason=reason)
+
     policy = run_policy(view.config) or Policy()
-    others = {
-        state.replace("_", " "): [own.group for own, each in zip(used, states, strict=True) if each == state]
-        for state in states
-        if state != "training"
-    }
-    reason = "; ".join((wait.reason, *(f"{state}: replica {some_names(names)}" for state, names in others.items())))
-    if view.generation == 1 and set(states) <= {"starting", "training"}:
-        return RunState(name="running" if all(own.formed(1) for own in used) else "forming", reason=reason)
-    goes_on = "finished" in states or states.count("training") + states.count("leaving") >= policy.quorum.min_replicas
-    return RunState(name="running" if goes_on else "recovering", reason=reason)
+    participants = replicas_by_state.get("training", []) + replicas_by_state.get("leaving", [])
+    if "finished" in replicas_by_state or len(participants) >= policy.quorum.min_replicas:
+        return RunState(name="running", reason=reason)
+    return RunState(name="recovering", reason=reason)
 
 
 def recoveries(view: View, generation: int) -> tuple[Recovered, ...]:
@@ -191,7 +217,8 @@ def recoveries(view: View, generation: int) -> tuple[Recovered, ...]:
 
 def slowest_s(reports: Iterable[Recovered]) -> float | None:
     """Return the time of a recovery. Training continues only when all nodes do."""
-    return max((s for report in reports if (s := report.phases.get("total_s")) is not None), default=None)
+    totals_s = (report.phases.get("total_s") for report in reports)
+    return max((total_s for total_s in totals_s if total_s is not None), default=None)
 
 
 def most_steps_lost(reports: Iterable[Recovered]) -> int | None:
@@ -217,28 +244,33 @@ def node_role(view: View, member: Member) -> Role:
         slot = None
     if gone is not None and gone.incarnation == member.incarnation:
         return Role(name="gone", slot=slot, reason=f"{gone.how}: {gone.reason}")
-    held = view.quarantine_reason(member.node_id)
+
+    quarantine_reason = view.quarantine_reason(member.node_id)
     hold = view.hold(member.node_id)
-    drained = hold is not None and hold.kind == "drain"
-    unfit = view.unfit_reason(member.node_id)
+    is_drained = hold is not None and hold.kind == "drain"
+    health_problem = view.unfit_reason(member.node_id)
     if slot is not None:
-        if drained:
-            why = held
-        elif unfit is not None:
-            why = f"unhealthy: {unfit}"
-        else:
-            why = None
+        replacement_reason = None
+        if is_drained:
+            replacement_reason = quarantine_reason
+        elif health_problem is not None:
+            replacement_reason = f"unhealthy: {health_problem}"
+        if replacement_reason is None:
+            return Role(name="active", slot=slot)
+
         if plan is not None and plan.generations:
-            when = "its replica can leave"
+            condition = "its replica can leave"
         else:
-            when = "a standby is available"
-        return Role(name="active", slot=slot, reason=f"will be replaced when {when} ({why})" if why is not None else "")
-    if held is not None:
-        return Role(name="drained" if drained else "quarantined", reason=held)
+            condition = "a standby is available"
+        return Role(name="active", slot=slot, reason=f"will be replaced when {condition} ({replacement_reason})")
+
+    if quarantine_reason is not None:
+        return Role(name="drained" if is_drained else "quarantined", reason=quarantine_reason)
     if plan is not None and member.node_id in plan.dismissed and member not in view.standbys():
         return Role(name="dismissed", reason=plan.dismissed[member.node_id])
-    if unfit is not None:
-        reason = f"not used, because it is unhealthy: {unfit}"
+
+    if health_problem is not None:
+        reason = f"not used, because it is unhealthy: {health_problem}"
     else:
         reason = ""
     return Role(name="standby" if plan is not None else "joined", reason=reason)
@@ -246,12 +278,14 @@ def node_role(view: View, member: Member) -> Role:
 
 def all_members(view: View) -> tuple[Member, ...]:
     """Return every node that has ever registered, sorted by node id."""
-    return tuple(m for _, m in view.under(Member))
+    return tuple(member for _, member in view.under(Member))
 
 
 def unreadable(snapshot: RunSnapshot) -> tuple[Unreadable, ...]:
     """Return the records that can not be decoded."""
     view = snapshot.view
-    leases = [view.keys.lease(node_id) for node_id, entry in sorted(snapshot.leases.items()) if entry.lease is None]
-    problems = [*sorted(view.problems.items()), *((key, "not a Lease record") for key in leases)]
-    return tuple(Unreadable(key=key, problem=problem) for key, problem in problems)
+    records = [Unreadable(key=key, problem=problem) for key, problem in sorted(view.problems.items())]
+    for node_id, entry in sorted(snapshot.leases.items()):
+        if entry.lease is None:
+            records.append(Unreadable(key=view.keys.lease(node_id), problem="not a Lease record"))
+    return tuple(records)

@@ -36,7 +36,7 @@ INTERVALS = 2.5
 """A heartbeat is late after this many intervals. After as many the protocol calls a lease silent."""
 _NO_STANDBY = {
     "wait": "the run waits for one to join",
-    "shrink": "the others go on without it, and keep the state only if it can be resharded",
+    "shrink": "the remaining nodes continue, and keep the training state only if it can be resharded",
     "fail": "the run ends",
 }
 
@@ -183,123 +183,226 @@ def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunS
     state = run.run_state(view)
     stop = view.stop_request()
     policy = run.run_policy(config)
-    # The ranks are listed, so an absurd number counts as unknown.
-    known = config is not None and 0 < config.local_world_size <= MAX_LOCAL_WORLD_SIZE
-    size = config.local_world_size if config is not None and known else None
+    mode = policy.mode if policy is not None else "restart"
     groups = group_views(view)
     epoch = view.get(Epoch)
-    states = {own.group: run.replica_state(view, own) for own in groups if own.group is not None}
-    nodes = [_node(m, snapshot, heartbeats.get(m.node_id), size or 0) for m in run.all_members(view)]
-    step = max((n.step for n in nodes if n.role == "active" and n.step is not None), default=None)
-    for at, n in enumerate(nodes):
-        vault = current_state(group_view(view, n.replica), state, n.role, n.state, step)
-        nodes[at] = replace(n, state=vault, replica_state=states[n.replica] if n.replica is not None else None)
-    kept = [n.state for n in nodes if n.state is not None]
+    replica_states = {
+        records.group: run.replica_state(view, records) for records in groups if records.group is not None
+    }
+
+    # The ranks are listed, so an absurd number counts as unknown.
+    local_world_size = None
+    if config is not None and 0 < config.local_world_size <= MAX_LOCAL_WORLD_SIZE:
+        local_world_size = config.local_world_size
+
+    members = run.all_members(view)
+    nodes = [_node(member, snapshot, heartbeats.get(member.node_id), local_world_size or 0) for member in members]
+    step = max((node.step for node in nodes if node.role == "active" and node.step is not None), default=None)
+    for index, node in enumerate(nodes):
+        vault = current_state(group_view(view, node.replica), state, node.role, node.state, step)
+        replica_state = None
+        if node.replica is not None:
+            replica_state = replica_states[node.replica]
+        nodes[index] = replace(node, state=vault, replica_state=replica_state)
+
     is_over = state.name in OVER
-    restorable = max(filter(None, (k.durable_step if is_over else k.safe_step for k in kept)), default=None)
+    restorable_step = _restorable_step(view, nodes, is_over=is_over)
     if is_over:  # the last heartbeats are older than the last plan, and the memory is given up
-        restorable = last_step(view) or restorable
-        step = step or restorable
-        nodes = [replace(n, state=n.state and without_steps(n.state)) for n in nodes]
-    nodes.sort(key=lambda n: (n.slot is None or n.role == "gone", n.role, n.slot or 0, n.node_id))
-    standbys = sum(n.role == "standby" for n in nodes)
+        step = step or restorable_step
+        for index, node in enumerate(nodes):
+            if node.state is not None:
+                nodes[index] = replace(node, state=without_steps(node.state))
+    nodes.sort(key=_display_order)
+
+    overhead_budget = None
     if policy is not None and policy.checkpoint.interval_steps == AUTO:
-        budget = policy.checkpoint
+        overhead_budget = policy.checkpoint.overhead_budget
+
+    can_resume = Checkpointing.of(policy).enabled or mode == "quorum" or config is None
+    if can_resume:
+        resume = worst_resume([last_resume(records) for records in groups])
     else:
-        budget = None
-    mode = policy.mode if policy is not None else "restart"
-    can_return = Checkpointing.of(policy).enabled or mode == "quorum" or config is None
-    is_dynamic = mode == "quorum" and policy is not None and policy.quorum.world == "dynamic"
-    active = [n for n in nodes if n.role == "active"]
-    there = (n for n in active if n.replica_state in ("healing", "training", "leaving", "finished"))
-    leases = ((n.replica, snapshot.leases[n.node_id].lease) for n in there if n.node_id in snapshot.leases)
-    told = {replica: lease.participation for replica, lease in leases if lease is not None and lease.participation}
-    newest = max(told.values(), key=lambda each: each.step, default=Participation())
-    batches, missed = newest.counts(step or 0) if newest.replicas > 1 else (0, 0)
-    vaults = [n.state for n in active if n.state is not None]
-    evidence = (e for own in groups for e in own.evidence(own.generation) if e.reaction != "recover")
-    reported = {e.cause.trouble or e: e for e in evidence}.values()  # every node may find the same bad numbers
+        resume = LastResume(level="none")
+
+    active = [node for node in nodes if node.role == "active"]
+    participation = _participation_by_replica(snapshot, active)
+    untrained_batches, untrained_share = _untrained_batches(participation, step or 0)
+    vaults = [node.state for node in active if node.state is not None]
+    replayed_shares = (vault.replayed_share for vault in vaults if vault.replayed_share is not None)
+
     status = RunStatus(
         state=state.name,
         reason=state.reason,
         advice=_advice(view, state, nodes, policy),
         generation=view.generation,
         plan=plan,
-        world_size=len(plan.active_map() if is_dynamic else plan.active) * size if plan and size else None,
+        world_size=_world_size(plan, policy, local_world_size),
         min_nodes=config.min_nodes if config is not None else None,
         max_nodes=config.max_nodes if config is not None else None,
-        local_world_size=size,
+        local_world_size=local_world_size,
         step=step,
-        standbys=standbys,
+        standbys=sum(1 for node in nodes if node.role == "standby"),
         stop_requested=stop.reason if stop is not None else None,
-        overhead_budget=budget.overhead_budget if budget is not None else None,
+        overhead_budget=overhead_budget,
         nodes=tuple(nodes),
-        findings=tuple(
-            Finding(e.cause.failure_class, e.cause.node_id, e.cause.rank, e.cause.headline(), e.reaction)
-            for e in reported
-        ),
+        findings=_findings(groups),
         refused=view.refused(),
         not_covered=(*_unprotected(nodes), *_not_covered(policy, nodes), *total_losses(policy, snapshot.store_host)),
         unreadable=run.unreadable(snapshot),
-        way_back=worst_resume([last_resume(own) for own in groups]) if can_return else LastResume(level="none"),
+        way_back=resume,
         lag=_lag(nodes),
         mode=mode,
-        replicas=_replicas(view, states, nodes, told),
+        replicas=_replicas(view, replica_states, nodes, participation),
         epoch=epoch.number if epoch is not None else None,
-        untrained_batches=missed if batches else None,
-        untrained_share=missed / batches if batches else None,
-        replayed_share=min((v.replayed_share for v in vaults if v.replayed_share is not None), default=None),
-        waiting_share=max((waiting_share(v.overhead) for v in vaults if v.overhead), default=None),
+        untrained_batches=untrained_batches,
+        untrained_share=untrained_share,
+        replayed_share=min(replayed_shares, default=None),
+        waiting_share=max((waiting_share(vault.overhead) for vault in vaults if vault.overhead), default=None),
         history=history_of(snapshot, step),
-        restorable_step=restorable,
+        restorable_step=restorable_step,
         losses=losses_of(snapshot),
     )
+    return _with_health(status, view, policy)
+
+
+def _display_order(node: NodeStatus) -> tuple[bool, str, int, str]:
+    is_inactive = node.slot is None or node.role == "gone"
+    return is_inactive, node.role, node.slot or 0, node.node_id
+
+
+def _restorable_step(view: View, nodes: Sequence[NodeStatus], *, is_over: bool) -> int | None:
+    vaults = [node.state for node in nodes if node.state is not None]
+    if not is_over:
+        return max((vault.safe_step for vault in vaults if vault.safe_step), default=None)
+    reported_step = max((vault.durable_step for vault in vaults if vault.durable_step), default=None)
+    return last_step(view) or reported_step
+
+
+def _has_dynamic_world(policy: Policy | None) -> bool:
+    return policy is not None and policy.mode == "quorum" and policy.quorum.world == "dynamic"
+
+
+def _world_size(plan: Plan | None, policy: Policy | None, local_world_size: int | None) -> int | None:
+    if plan is None or local_world_size is None:
+        return None
+    if _has_dynamic_world(policy):
+        return len(plan.active_map()) * local_world_size
+    return len(plan.active) * local_world_size
+
+
+def _participation_by_replica(snapshot: RunSnapshot, active: Sequence[NodeStatus]) -> dict[int | None, Participation]:
+    by_replica = {}
+    for node in active:
+        if node.replica_state not in ("healing", "training", "leaving", "finished"):
+            continue
+        entry = snapshot.leases.get(node.node_id)
+        if entry is not None and entry.lease is not None and entry.lease.participation:
+            by_replica[node.replica] = entry.lease.participation
+    return by_replica
+
+
+def _untrained_batches(participation: Mapping[int | None, Participation], step: int) -> tuple[int | None, float | None]:
+    """Return the number and the fraction of the batches whose replica was missing, or None for both if unknown."""
+    newest = max(participation.values(), key=lambda report: report.step, default=Participation())
+    if newest.replicas > 1:
+        batches, missed_batches = newest.counts(step)
+        if batches:
+            return missed_batches, missed_batches / batches
+    return None, None
+
+
+def _findings(groups: Sequence[View]) -> tuple[Finding, ...]:
+    unique = {}
+    for group_records in groups:
+        for evidence in group_records.evidence(group_records.generation):
+            if evidence.reaction != "recover":
+                key = evidence.cause.trouble or evidence  # every node may find the same bad numbers
+                unique[key] = evidence
+
+    findings = []
+    for evidence in unique.values():
+        cause = evidence.cause
+        findings.append(Finding(cause.failure_class, cause.node_id, cause.rank, cause.headline(), evidence.reaction))
+    return tuple(findings)
+
+
+def _with_health(status: RunStatus, view: View, policy: Policy | None) -> RunStatus:
     # Every view takes its colour and its warnings from here.
-    if state.name == "stopped":
+    if status.state == "succeeded":
+        return replace(status, health="ok")
+    if status.state == "failed":
+        return replace(status, health="failed")
+    if status.state == "stopped":
         warnings = tuple(_named(unwritten(view)))
         return replace(status, health="warning" if warnings else "stopped", warnings=warnings)
-    if is_over:
-        return replace(status, health="ok" if state.name == "succeeded" else "failed")
-    if plan is not None:
-        warnings = tuple(filter(None, _warnings(status, view, policy)))
-    else:
-        warnings = ()
-    return replace(status, health="ok" if state.name == "running" and not warnings else "warning", warnings=warnings)
+
+    warnings = ()
+    if status.plan is not None:
+        warnings = tuple(_warnings(status, view, policy))
+    if status.state == "running" and not warnings:
+        return replace(status, health="ok")
+    return replace(status, health="warning", warnings=warnings)
 
 
 def _warnings(status: RunStatus, view: View, policy: Policy | None) -> Iterator[str]:
     """Yield what is missing, the worst first. Files and a store on several hosts are optional, so they are not."""
-    nodes = [n for n in status.nodes if n.role in ("active", "standby")]
-    plan = status.plan
-    tried = status.way_back
+    nodes = [node for node in status.nodes if node.role in ("active", "standby")]
+    active = [node for node in nodes if node.role == "active"]
     yield from _unprotected(nodes)
-    is_running = status.state == "running"
-    if is_running and policy is not None:
+
+    if status.state == "running" and policy is not None:
         is_resuming = status.generation > 1 and not status.replicas and not run.recoveries(view, status.generation)
-        yield "the new workers have not made a step yet" * is_resuming
-        active = (
-            n for n in nodes if n.role == "active" and not n.unprotected and n.replica_state in (None, "training")
-        )
-        others = max(0, sum(r.state == "training" for r in status.replicas) - 1)
+        if is_resuming:
+            yield "the restarted workers have not completed a step yet"
         if Checkpointing.of(policy).enabled:
-            yield from _named([(n.node_id, lack) for n in active if (lack := _lack(n.state, others, policy))])
-    writes = [(n.state.write_s, n.node_id) for n in nodes if n.role == "active" and n.state and n.state.write_s]
-    if writes and policy is not None and (slow := slow_write(max(writes)[0], policy.recovery.leave_within_s)):
-        yield f"{max(writes)[1]}: {slow}"
-    absent = [r for r in status.replicas if r.state not in ("training", "finished")]
-    yield from _named([(f"replica {r.replica}", f"does not train ({r.state.replace('_', ' ')})") for r in absent])
-    if plan is not None and (lacking := growth.lacking(view, plan)):
-        yield f"the group has only {len(plan.active)} of {len(plan.active) + lacking} nodes"
+            yield from _redundancy_warnings(active, status.replicas, policy)
+
+    write_times = [(node.state.write_s, node.node_id) for node in active if node.state and node.state.write_s]
+    if write_times and policy is not None:
+        write_s, slowest_node = max(write_times)
+        if warning := slow_write(write_s, policy.recovery.leave_within_s):
+            yield f"{slowest_node}: {warning}"
+
+    idle_replicas = []
+    for replica in status.replicas:
+        if replica.state not in ("training", "finished"):
+            idle_replicas.append((f"replica {replica.replica}", f"not training ({replica.state.replace('_', ' ')})"))
+    yield from _named(idle_replicas)
+
+    plan = status.plan
+    if plan is not None:
+        missing_nodes = growth.lacking(view, plan)
+        if missing_nodes:
+            yield f"the group has only {len(plan.active)} of {len(plan.active) + missing_nodes} nodes"
     yield from _not_covered(policy, nodes, only_missing=True)
+
     late_s = INTERVALS * heartbeat_interval_s(view)
-    yield from _named([(n.node_id, trouble) for n in nodes for trouble in _troubles(n, late_s) if trouble])
-    odd = ((n.node_id, some_names(n.differences)) for n in nodes if n.differences)
-    yield from _named([(node_id, f"differs from most active nodes ({how})") for node_id, how in odd])
-    yield tried.unsought
-    if tried.level == "failed" or (tried.level in LEVELS and not LEVELS[tried.level].is_restored):
-        yield f"the last resume did not restore the state ({tried.level}): {tried.reason}"
+    yield from _named([(node.node_id, problem) for node in nodes for problem in _troubles(node, late_s)])
+    outliers = ((node.node_id, some_names(node.differences)) for node in nodes if node.differences)
+    yield from _named([(node_id, f"differs from most active nodes ({details})") for node_id, details in outliers])
+
+    resume = status.way_back
+    if resume.unsought:
+        yield resume.unsought
+    if resume.level == "failed" or (resume.level in LEVELS and not LEVELS[resume.level].is_restored):
+        yield f"the last resume did not restore the state ({resume.level}): {resume.reason}"
+
     yield from _named([(refused.node_id, "could not join") for refused in status.refused])
-    yield "some records of the run cannot be read" * bool(status.unreadable)
+    if status.unreadable:
+        yield "some records of the run cannot be read"
+
+
+def _redundancy_warnings(active: Sequence[NodeStatus], replicas: Sequence[ReplicaStatus], policy: Policy) -> list[str]:
+    training_replicas = sum(1 for replica in replicas if replica.state == "training")
+    other_replicas = max(0, training_replicas - 1)
+
+    problems = []
+    for node in active:
+        if node.unprotected or node.replica_state not in (None, "training"):
+            continue
+        if problem := _lack(node.state, other_replicas, policy):
+            problems.append((node.node_id, problem))
+    return _named(problems)
 
 
 def heartbeat_interval_s(view: View) -> float:
@@ -314,51 +417,65 @@ def _lack(kept: VaultSummary | None, others: int, policy: Policy) -> str:
     """Say if a node's state has too few copies. Each of the ``others``, the replicas that train, has one too."""
     if kept is None or kept.safe_step is None:
         return "no step can be restored yet"
-    held = kept.copies + others
-    wanted = max(kept.copies_wanted + others, policy.checkpoint.replicas)
-    if held == 1:
-        return "the state has only one copy in memory, which is lost with its host"
-    if held < wanted:
-        return f"the state has {held} copies instead of {wanted}"
+
+    copies = kept.copies + others
+    target_copies = max(kept.copies_wanted + others, policy.checkpoint.replicas)
+    if copies == 1:
+        return "the training state has only one copy in memory, which is lost if its host fails"
+    if copies < target_copies:
+        return f"the training state has {copies} copies instead of {target_copies}"
     return ""
 
 
 def _troubles(node: NodeStatus, late_s: float) -> Iterator[str]:
-    """Yield what is wrong with an active node or a standby. A text is empty if all is well."""
-    yield node.reason
-    yield "the heartbeat is late" * (node.heartbeat_age_s is not None and node.heartbeat_age_s >= late_s)
+    """Yield what is wrong with an active node or a standby."""
+    if node.reason:
+        yield node.reason
+    if node.heartbeat_age_s is not None and node.heartbeat_age_s >= late_s:
+        yield "the heartbeat is late"
     if node.restarts_left == 0 and node.role == "active":
-        yield "no restarts left (--max-restarts): the next crash of a worker here ends the agent"
-    if node.state is not None:
-        yield from (node.state.problem, node.state.detour, NO_MEMORY_FOR.get(node.state.lacks, ""))
+        yield "no restarts left (--max-restarts): the agent exits at the next worker crash on this node"
+
+    vault = node.state
+    if vault is not None:
+        yield from filter(None, (vault.problem, vault.detour, NO_MEMORY_FOR.get(vault.lacks, "")))
 
 
 def _named(found: Sequence[tuple[str, str]]) -> list[str]:
     """Return lines for pairs of a name and its trouble. Names with the same trouble share a line."""
-    names: dict[str, list[str]] = {}
-    for name, trouble in found:
-        names.setdefault(trouble, []).append(name)
-    lines = [f"{some_names(each)}: {trouble}" for trouble, each in names.items()]
-    more = len(lines) - MAX_NAMED
-    if more > 1:
-        return [*lines[:MAX_NAMED], f"and {more} more of this kind"]
+    names_by_problem: dict[str, list[str]] = {}
+    for name, problem in found:
+        names_by_problem.setdefault(problem, []).append(name)
+    lines = [f"{some_names(names)}: {problem}" for problem, names in names_by_problem.items()]
+    omitted = len(lines) - MAX_NAMED
+    if omitted > 1:
+        return [*lines[:MAX_NAMED], f"and {omitted} more of this kind"]
     return lines
 
 
 def _lag(nodes: Sequence[NodeStatus]) -> MeasuredLag | None:
     """A vault measures up to its last safe step. If more steps have come since, they count, at the usual pace."""
-    states = ((n.step or 0, n.state) for n in nodes if n.role == "active" and n.state is not None)
-    kept = [(step, state) for step, state in states if state.safe_step is not None and state.lag_s is not None]
-    if not kept:
+    vaults = []
+    current_lags = []
+    for node in nodes:
+        vault = node.state
+        if node.role == "active" and vault is not None and vault.safe_step is not None and vault.lag_s is not None:
+            vaults.append(vault)
+            current_lags.append((node.step or 0) - vault.safe_step)
+    if not vaults:
         return None
-    measured = max(state.lag_steps or 0 for _, state in kept)
-    steps = max(measured, *(step - (state.safe_step or 0) for step, state in kept))
-    lag_s = max(state.lag_s or 0.0 for _, state in kept)
-    step_s = max((state.interval_choice.step_s for _, state in kept if state.interval_choice), default=0.0)
+
+    measured_steps = max(vault.lag_steps or 0 for vault in vaults)
+    measured_s = max(vault.lag_s or 0.0 for vault in vaults)
+    step_s = max((vault.interval_choice.step_s for vault in vaults if vault.interval_choice), default=0.0)
+    if not step_s and measured_steps:
+        step_s = measured_s / measured_steps
+
+    lag_steps = max(measured_steps, *current_lags)
     return MeasuredLag(
-        safe_after_s=max(state.safe_after_s or 0.0 for _, state in kept),
-        lag_s=lag_s + (steps - measured) * (step_s or (lag_s / measured if measured else 0.0)),
-        lag_steps=steps,
+        safe_after_s=max(vault.safe_after_s or 0.0 for vault in vaults),
+        lag_s=measured_s + (lag_steps - measured_steps) * step_s,
+        lag_steps=lag_steps,
     )
 
 
@@ -369,27 +486,35 @@ def _replicas(
     told: Mapping[int | None, Participation],
 ) -> tuple[ReplicaStatus, ...]:
     """Return the replicas that were ever started."""
-    steps = {n.node_id: n.step or 0 for n in nodes}
-    found = []
+    steps = {node.node_id: node.step or 0 for node in nodes}
+    replicas = []
     for group, state in states.items():
-        own = group_view(view, group)
-        if (plan := own.newest_plan()) is None or not plan.starts:
+        group_records = group_view(view, group)
+        plan = group_records.newest_plan()
+        if plan is None or not plan.starts:
             continue
-        names = tuple(plan.active_map().values())
-        has_news = state == "recovering" or bool(missing(own, plan, []))
-        found.append(
+
+        reason = ""
+        if state == "recovering" or missing(group_records, plan, []):
+            reason = run.reason_of(run.next_decisions(view).get(group))
+        donor = None
+        if state == "healing" and group in told:
+            donor = told[group].sender
+
+        node_ids = tuple(plan.active_map().values())
+        replicas.append(
             ReplicaStatus(
                 replica=group,
                 state=state,
-                reason=run.reason_of(run.next_decisions(view).get(group)) if has_news else "",
+                reason=reason,
                 starts=plan.starts,
                 generation=plan.generation,
-                nodes=names,
-                step=max((steps.get(name, 0) for name in names), default=0) or None,
-                heals_from=told[group].sender if state == "healing" and group in told else None,
+                nodes=node_ids,
+                step=max((steps.get(node_id, 0) for node_id in node_ids), default=0) or None,
+                heals_from=donor,
             )
         )
-    return tuple(found)
+    return tuple(replicas)
 
 
 def _node(member: Member, snapshot: RunSnapshot, heartbeat: LeaseAge | None, size: int) -> NodeStatus:
@@ -399,66 +524,103 @@ def _node(member: Member, snapshot: RunSnapshot, heartbeat: LeaseAge | None, siz
     lease = entry.lease if entry is not None else None
     if lease is not None and lease.incarnation != member.incarnation:
         lease = None
-    own = group_view(view, group_of(view, member.node_id) if role.slot is not None else None)
-    plan = own.newest_plan()
-    ready = own.get(Ready, own.generation, member.node_id)
+
+    group = None
+    ranks: tuple[int, ...] = ()
+    if role.slot is not None:
+        group = group_of(view, member.node_id)
+        ranks = tuple(range(role.slot * size, (role.slot + 1) * size))
+
+    group_records = group_view(view, group)
+    plan = group_records.newest_plan()
+    ready = group_records.get(Ready, group_records.generation, member.node_id)
+    strikes = 0
+    if plan is not None:
+        strikes = sum(1 for strike in plan.strikes if strike.node_id == member.node_id)
+
+    unprotected_reason = ""
+    step = None
+    worker_pids: tuple[int, ...] = ()
+    facts: dict[str, str] = {}
     if role.name == "active":
-        exposed = own.get(Unprotected, own.generation, member.node_id)
-    else:
-        exposed = None
+        unprotected = group_records.get(Unprotected, group_records.generation, member.node_id)
+        if unprotected is not None:
+            unprotected_reason = unprotected.reason
+        if lease is not None:
+            step = current_step(group_records, member.node_id, lease.step)
+            worker_pids = lease.worker_pids or ()
+            facts = lease.facts or {}
+
     return replace(
         msgspec.convert(member, NodeStatus, from_attributes=True),
         role=role.name,
         slot=role.slot,
         reason=role.reason,
         taken_out=view.quarantine_reason(member.node_id) is not None,
-        ranks=() if role.slot is None else tuple(range(role.slot * size, (role.slot + 1) * size)),
+        ranks=ranks,
         clock_ahead_s=heartbeat.clock_ahead_s if heartbeat is not None else None,
         heartbeat_age_s=heartbeat.age_s if heartbeat is not None else None,
         heartbeat_moved=heartbeat.moved if heartbeat is not None else None,
-        step=current_step(own, member.node_id, lease.step) if lease is not None and role.name == "active" else None,
-        worker_pids=(lease.worker_pids or ()) if lease is not None and role.name == "active" else (),
+        step=step,
+        worker_pids=worker_pids,
         warm_workers=lease.warm if lease is not None else None,
         state=lease.keeping if lease is not None else None,
-        strikes=sum(s.node_id == member.node_id for s in plan.strikes) if plan is not None else 0,
+        strikes=strikes,
         restarts_left=ready.restarts_left if ready is not None else None,
-        unprotected=exposed.reason if exposed is not None else "",
-        replica=own.group,
+        unprotected=unprotected_reason,
+        replica=group_records.group,
         differences=differences(view).get(member.node_id, ()),
-        facts=(lease.facts or {}) if lease is not None and role.name == "active" else {},
+        facts=facts,
     )
 
 
 def _advice(view: View, state: RunState, nodes: Sequence[NodeStatus], policy: Policy | None) -> str:
     """Return how to bring the node that the run waits for, or whether and when a group that has shrunk grows again."""
-    joined = sum(n.role == "joined" for n in nodes)
     config = view.config
     plan = view.newest_plan()
-    can_grow = state.name == "running" and policy is not None and policy.mode != "quorum"
-    if can_grow and plan is not None and policy is not None and (lacking := growth.lacking(view, plan)):
-        size = f"the group has {len(plan.active)} of {len(plan.active) + lacking} nodes"
-        if why := growth.obstacle(view, plan, policy.recovery, Checkpointing.of(policy)):
-            return f"{size}, and does not grow: {why}"
-        if growth.requested(view, plan) is not None:
-            return f"{size}; the workers pause at a step, so that it can grow"
-        return f"{size}; it grows when a healthy standby has waited at least {policy.recovery.grow_after_s:g} s"
-    is_short = plan is None and config is not None and joined < config.min_nodes
-    if state.name != "waiting_for_standby" and not (state.name == "forming" and is_short):
+    if state.name == "running" and plan is not None and policy is not None and policy.mode != "quorum":
+        return _growth_advice(view, plan, policy)
+
+    joined = sum(1 for node in nodes if node.role == "joined")
+    has_too_few_nodes = plan is None and config is not None and joined < config.min_nodes
+    needs_node = state.name == "waiting_for_standby" or (state.name == "forming" and has_too_few_nodes)
+    if not needs_node:
         return ""
-    limit_s = min((m.join_timeout_s for m in view.live_members() if m.join_timeout_s > 0), default=None)
-    limit = "join_timeout" if limit_s is None else f"{limit_s} s (join_timeout)"
-    held = [f", or: lmres readmit {n.node_id}" for n in nodes if n.taken_out and n.role != "gone"]
-    bring = f"run the same torchrun command on another host{''.join(held[:1])}"
-    return f"to bring a node, {bring}; the run ends if none joins within {limit}"
+
+    timeouts_s = [member.join_timeout_s for member in view.live_members() if member.join_timeout_s > 0]
+    timeout = "join_timeout"
+    if timeouts_s:
+        timeout = f"{min(timeouts_s)} s (join_timeout)"
+
+    remedy = "run the same torchrun command on another host"
+    excluded = [node.node_id for node in nodes if node.taken_out and node.role != "gone"]
+    if excluded:
+        remedy += f", or: lmres readmit {excluded[0]}"
+    return f"to add a node, {remedy}; the run ends if none joins within {timeout}"
+
+
+def _growth_advice(view: View, plan: Plan, policy: Policy) -> str:
+    missing_nodes = growth.lacking(view, plan)
+    if not missing_nodes:
+        return ""
+
+    size = f"the group has {len(plan.active)} of {len(plan.active) + missing_nodes} nodes"
+    if obstacle := growth.obstacle(view, plan, policy.recovery, Checkpointing.of(policy)):
+        return f"{size}, and does not grow: {obstacle}"
+    if growth.requested(view, plan) is not None:
+        return f"{size}; the workers are pausing at a step boundary, so that nodes can be added"
+    return f"{size}; it grows when a healthy standby has waited at least {policy.recovery.grow_after_s:g} s"
 
 
 def _unprotected(nodes: Sequence[NodeStatus]) -> list[str]:
     """Return why nodes train without protection."""
-    found = [n for n in nodes if n.unprotected]
-    lines = [f"the training state is not protected on {n.node_id}: {n.unprotected}" for n in found[:MAX_NAMED]]
-    more = len(found) - len(lines)
-    if more:
-        return [*lines, f"the training state is not protected on {more} more of the nodes"]
+    affected = [node for node in nodes if node.unprotected]
+    lines = [
+        f"the training state is not protected on {node.node_id}: {node.unprotected}" for node in affected[:MAX_NAMED]
+    ]
+    omitted = len(affected) - len(lines)
+    if omitted:
+        return [*lines, f"the training state is not protected on {omitted} more of the nodes"]
     return lines
 
 
@@ -466,10 +628,14 @@ def total_losses(policy: Policy | None, store_host: str | None) -> list[str]:
     """Return the failures that would cost the whole run or its state. ``store_host``: None for etcd."""
     lines = []
     if policy is not None and Checkpointing.of(policy).enabled and policy.checkpoint.durable.directory is None:
-        lost = "it is lost with the job or with all hosts (no checkpoint.durable.directory)"
-        lines.append(f"the state is only in memory: {lost}")
+        lines.append(
+            "the state is only in memory: it is lost if the job ends or all hosts fail "
+            "(checkpoint.durable.directory is not set)"
+        )
     if store_host is not None:
-        lines.append(f"the store is on one host, {store_host}: if that is lost, the run ends (store_type is not etcd)")
+        lines.append(
+            f"the store is on one host, {store_host}: if that host fails, the run ends (store_type is not etcd)"
+        )
     return lines
 
 
@@ -480,20 +646,26 @@ def _not_covered(policy: Policy | None, nodes: Sequence[NodeStatus], *, only_mis
     is_quorum = policy is not None and policy.mode == "quorum"
     if policy is None or not policy.detection.enabled:
         lines.append("hangs, stragglers, silent corruption and unhealthy hosts are not detected (detection is off)")
-    elif not only_missing and (why := why_not_compared(policy)):
-        lines.append(f"silent corruption is not detected, because {why}")
+    elif not only_missing:
+        reason = why_not_compared(policy)
+        if reason:
+            lines.append(f"silent corruption is not detected, because {reason}")
+
     if policy is None:
-        inactive = "lmres is not active inside the workers, and does not see exceptions and steps"
-        lines.append(f"no policy was given: {inactive}")
+        lines.append(
+            "no policy was given: lmres is not active inside the workers, and cannot track exceptions or steps"
+        )
     if not keeps_state:
-        when = "if all replicas are lost," if is_quorum else "after a failure"
-        lines.append(f"training state is not kept: {when} the program starts from its own checkpoint, or at step 0")
-    is_dynamic = policy is not None and is_quorum and policy.quorum.world == "dynamic"
-    if not any(n.role == "standby" and not n.reason for n in nodes) and not (only_missing and is_dynamic):
-        choice = policy.recovery.on_no_standby if policy is not None else "wait"
-        if is_quorum and choice != "fail":
-            then = "its replica is missing until one joins"
+        trigger = "if all replicas are lost," if is_quorum else "after a failure"
+        lines.append(f"training state is not kept: {trigger} the program starts from its own checkpoint, or at step 0")
+
+    has_healthy_standby = any(node.role == "standby" and not node.reason for node in nodes)
+    is_standby_optional = only_missing and _has_dynamic_world(policy)
+    if not has_healthy_standby and not is_standby_optional:
+        on_no_standby = policy.recovery.on_no_standby if policy is not None else "wait"
+        if is_quorum and on_no_standby != "fail":
+            consequence = "its replica is missing until one joins"
         else:
-            then = _NO_STANDBY[choice]
-        lines.append(f"there is no standby: if a node is lost, {then}")
+            consequence = _NO_STANDBY[on_no_standby]
+        lines.append(f"there is no standby: if a node is lost, {consequence}")
     return lines

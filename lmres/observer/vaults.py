@@ -30,30 +30,35 @@ class RunVaults:
     @staticmethod
     def of(run: RunAddress, view: View) -> RunVaults:
         """Raises VaultAway if the run has no workers, ConfigError if the secret can not be read."""
-        newest = view.newest_plan()
-        if newest is not None and newest.generations:
+        run_plan = view.newest_plan()
+        if run_plan is not None and run_plan.generations:
             group = min(training(view), default=0)
+            name = f"{run.run_id}.{group}"
         else:
             group = None
-        own = group_view(view, group)
-        plan = own.newest_plan()
+            name = run.run_id
+
+        group_records = group_view(view, group)
+        plan = group_records.newest_plan()
         if plan is None or view.config is None:
             raise VaultAway("the run has not started yet")
+
         return RunVaults(
-            name=run.run_id if group is None else f"{run.run_id}.{group}",
+            name=name,
             secret=read_secret(run.store.secret_file),
-            peers=vault_plan_of(plan, None, own).places,
+            peers=vault_plan_of(plan, None, group_records).places,
             nodes=tuple(node.node_id for node in plan.active),
             local_world_size=view.config.local_world_size,
         )
 
     def home_of(self, rank: int) -> tuple[str, ...]:
         """Return the node of this rank, if the group has it."""
-        return self.nodes[rank // self.local_world_size :][:1]
+        slot = rank // self.local_world_size
+        return self.nodes[slot:][:1]
 
     def hold(self, step: int | None, *, in_memory: bool = True) -> StepHold:
         """Have the vaults keep a step, None for the newest in memory. Raises VaultAway."""
         coordinator = next((peer for peer in self.peers if peer.node_id == self.nodes[0]), None)
         if coordinator is None:
-            raise VaultAway(f"the node of slot 0 ({self.nodes[0]}) has no vault at present")
+            raise VaultAway(f"the node in slot 0 ({self.nodes[0]}) currently has no vault (snapshot process)")
         return StepHold(coordinator, step, run_id=self.name, secret=self.secret, in_memory=in_memory)

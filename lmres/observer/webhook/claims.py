@@ -38,26 +38,38 @@ class Claim:
         """Make the next request. ``now_s`` is monotonic. Raises StoreError, and may be called again then."""
         key = folder + hashlib.sha256(json.dumps(self.message.key).encode()).hexdigest()[:32]
         # Always read first: the last write may have had effect without an answer, and a run's keys go when it ends.
-        (found,) = store.transact(Txn(success=(Get(key=key),)), timeout_ms=REQUEST_MS).reads
-        revision = found[0].mod_revision if found else 0
-        if self.state in ("mine", "posted"):
-            if found:
-                _write(store, key, revision, str(self.message.event["time"]) if self.state == "posted" else _POSTING)
-            if self.state == "posted":
-                self.state = "done"
-                _remove_old(store, folder)
+        (entries,) = store.transact(Txn(success=(Get(key=key),)), timeout_ms=REQUEST_MS).reads
+        entry = next(iter(entries), None)
+        revision = entry.mod_revision if entry is not None else 0
+
+        if self.state == "mine":
+            if entry is not None:
+                _write(store, key, revision, _POSTING)
             return
-        if not found or found[0].value != _POSTING:
-            is_free = self.state == "new" and (not found or self._is_news_again(found[0].value))
-            if not is_free:
+
+        if self.state == "posted":
+            if entry is not None:
+                _write(store, key, revision, str(self.message.event["time"]))
+            self.state = "done"
+            _remove_old(store, folder)
+            return
+
+        if entry is None or entry.value != _POSTING:
+            can_claim = self.state == "new" and (entry is None or self._is_news_again(entry.value))
+            if not can_claim:
                 self.state = "done"
                 return
+        elif revision == self.revision:
+            can_claim = now_s - self.changed_s >= take_over_s
         else:
-            is_free = revision == self.revision and now_s - self.changed_s >= take_over_s
-            if revision != self.revision:
-                self.revision = revision
-                self.changed_s = now_s
-        self.state = "mine" if is_free and _write(store, key, revision, _POSTING) else "theirs"
+            can_claim = False
+            self.revision = revision
+            self.changed_s = now_s
+
+        if can_claim and _write(store, key, revision, _POSTING):
+            self.state = "mine"
+        else:
+            self.state = "theirs"
 
     def _is_news_again(self, posted: str) -> bool:
         try:
@@ -68,10 +80,13 @@ class Claim:
 
 
 def _remove_old(store: Store, folder: str) -> None:
-    (found,) = store.transact(Txn(success=(Range(prefix=folder),)), timeout_ms=REQUEST_MS).reads
-    if old := sorted(found, key=lambda entry: entry.mod_revision)[:-KEPT_KEYS][:MAX_TXN_OPS]:
-        unchanged = tuple(Compare(key=entry.key, mod_revision=entry.mod_revision) for entry in old)
-        deletions = tuple(Delete(key=entry.key) for entry in old)
+    (entries,) = store.transact(Txn(success=(Range(prefix=folder),)), timeout_ms=REQUEST_MS).reads
+    oldest_first = sorted(entries, key=lambda entry: entry.mod_revision)
+    expired = oldest_first[:-KEPT_KEYS]
+    batch = expired[:MAX_TXN_OPS]
+    if batch:
+        unchanged = tuple(Compare(key=entry.key, mod_revision=entry.mod_revision) for entry in batch)
+        deletions = tuple(Delete(key=entry.key) for entry in batch)
         store.transact(Txn(compares=unchanged, success=deletions), timeout_ms=REQUEST_MS)
 
 
@@ -86,9 +101,12 @@ def is_first_alive(node_id: str, agents: Mapping[str, tuple[str, int]]) -> bool:
     The order is that of the names, backwards, because the first host usually has the store and may be ending with it.
     Those at the distances 1, 2, 4 and so on are tried, and the first of all.
     """
-    before = sorted(name for name in agents if name > node_id)
-    nearest = [before[2**power - 1] for power in range(len(before).bit_length())]
-    for name in dict.fromkeys((*nearest, *before[-1:])):
+    predecessors = sorted(name for name in agents if name > node_id)
+    to_probe = [predecessors[2**power - 1] for power in range(len(predecessors).bit_length())]
+    if predecessors and predecessors[-1] not in to_probe:
+        to_probe.append(predecessors[-1])
+
+    for name in to_probe:
         with contextlib.suppress(OSError, OverflowError, ValueError):  # the address comes from the store
             socket.create_connection(agents[name], timeout=PROBE_S).close()
             return False

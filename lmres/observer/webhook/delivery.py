@@ -30,37 +30,45 @@ def post(
     opener = OpenerDirector()  # without the handlers of redirects, files and FTP
     for handler in (ProxyHandler, HTTPHandler, HTTPSHandler, UnknownHandler):
         opener.add_handler(handler())
-    parts = urlsplit(url)
+
+    url_parts = urlsplit(url)
     headers = {"Content-Type": "application/json", "User-Agent": f"lmres/{__version__}"}
-    login, _, place = parts.netloc.rpartition("@")
+    login, _, host_and_port = url_parts.netloc.rpartition("@")
     if login:
-        headers["Authorization"] = f"Basic {base64.b64encode(unquote(login).encode()).decode()}"
-    target = parts._replace(netloc=place).geturl()
+        encoded_login = base64.b64encode(unquote(login).encode()).decode()
+        headers["Authorization"] = f"Basic {encoded_login}"
+    target = url_parts._replace(netloc=host_and_port).geturl()
     data = json.dumps(body, default=str).encode()
-    for pause_s in (*PAUSES_S, None):
-        asked_s = 0.0
+
+    for delay_s in (*PAUSES_S, None):
+        retry_after_s = 0.0
         try:
-            with opener.open(Request(target, data, headers), timeout=timeout_s) as answer:
-                if 200 <= answer.status < 300:
+            with opener.open(Request(target, data, headers), timeout=timeout_s) as response:
+                if 200 <= response.status < 300:
                     return ""
-                problem = f"the server answered with HTTP status {answer.status}"
-                if answer.status != 429 and answer.status < 500:
+                problem = f"the server answered with HTTP status {response.status}"
+                if response.status != 429 and response.status < 500:
                     break
                 with suppress(ValueError):  # a date counts as no wish
-                    asked_s = min(MAX_RETRY_AFTER_S, max(0.0, float(answer.headers.get("Retry-After", ""))))
+                    requested_s = float(response.headers.get("Retry-After", ""))
+                    retry_after_s = min(MAX_RETRY_AFTER_S, max(0.0, requested_s))
         except urllib.error.URLError as error:  # the request was not sent
             problem = f"the server cannot be reached ({_cause(error.reason)})"
         except (OSError, ValueError, http.client.HTTPException) as error:
-            return f"the server gave no answer ({_cause(error)})"  # it may show the message, so there is no second try
-        if pause_s is not None:
-            sleep(max(pause_s, asked_s))
+            # It may show the message, so there is no second try.
+            return f"no valid response from the server ({_cause(error)})"
+
+        if delay_s is not None:
+            sleep(max(delay_s, retry_after_s))
     return problem
 
 
 def _cause(error: object) -> str:
     """Name an error without its text, which may hold the URL."""
-    if isinstance(error, OSError) and not isinstance(error, ssl.SSLError) and (error.errno or 0) > 0:
-        return os.strerror(error.errno or 0)
+    if isinstance(error, OSError) and not isinstance(error, ssl.SSLError):
+        code = error.errno or 0
+        if code > 0:
+            return os.strerror(code)
     if type(error).__name__ == "gaierror":
-        return "its name is not known"
+        return "host name lookup failed"
     return type(error).__name__

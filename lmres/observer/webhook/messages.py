@@ -59,8 +59,13 @@ class MessageRules:
 
     def take(self, now_s: float) -> list[Message]:
         """Return the messages that are due, and forget them."""
-        due = [name for name, (at_s, _) in self._held.items() if at_s <= now_s]
-        ready = [*(self._held.pop(name)[1] for name in due), *self._ready]
+        due_keys = [key for key, (due_s, _) in self._held.items() if due_s <= now_s]
+        ready = []
+        for key in due_keys:
+            _, message = self._held.pop(key)
+            ready.append(message)
+
+        ready += self._ready
         self._ready = []
         return ready
 
@@ -76,91 +81,119 @@ class MessageRules:
                 self._armed.update(event["parts"])
             case "protection_off":
                 # Only what the policy asks for or has worked before. A host without GPUs loses no check of GPUs.
-                wanted = {"checkpoint"} if self.policy.checkpoint.enabled else set()
-                if lost := sorted((self._armed | wanted).intersection(event["parts"])):
-                    key = (token, "protection", *lost)
-                    detail = f"{', '.join(lost)} on {self.node_id}: {event['reason']}"
+                expected = set(self._armed)
+                if self.policy.checkpoint.enabled:
+                    expected.add("checkpoint")
+                lost_parts = sorted(expected.intersection(event["parts"]))
+                if lost_parts:
+                    key = (token, "protection", *lost_parts)
+                    detail = f"{', '.join(lost_parts)} on {self.node_id}: {event['reason']}"
                     self._ready.append(Message(key, "protection is off", detail, event, again_s=PROTECTION_AGAIN_S))
             case "run_finished":
                 if event.get("stopped"):
                     title = "the run was stopped"
                 else:
-                    title = f"the run has {event['outcome']}"
+                    title = f"the run {event['outcome']}"
                 self._end((token, "end"), title, event["reason"], event)
 
     def add_wait(self, reason: str, generation: int, token: str, now_s: float) -> None:
         """Note why training has stopped until a node joins. An empty reason: it has not."""
         self._held.pop(("wait",), None)
-        if reason and not self._is_over:
-            faults = [message.event for name, (_, message) in self._held.items() if name[0] == "fault"]
-            self._explain(token, {None: generation, **{e.get("replica"): e["generation"] for e in faults}})
-            name = "no_standby" if "standby" in reason else "waiting"
-            if name == "no_standby":
-                title = "no standby left, training waits"
-            else:
-                title = "training waits"
-            event = self._event(name, now_s, generation=generation, reason=reason)
-            message = Message(key=(token, name, "waits", generation), title=title, detail=reason, event=event)
-            self._held["wait",] = now_s + STANDBY_HELD_S, message
+        if not reason or self._is_over:
+            return
+
+        generations: dict[int | None, int] = {None: generation}
+        for (category, *_), (_, delayed) in self._held.items():
+            if category == "fault":
+                generations[delayed.event.get("replica")] = delayed.event["generation"]
+        self._explain(token, generations)
+
+        if "standby" in reason:  # depends on the wording of the planner's reasons
+            name = "no_standby"
+            title = "no standby left, training waits"
+        else:
+            name = "waiting"
+            title = "training waits"
+        event = self._event(name, now_s, generation=generation, reason=reason)
+        message = Message(key=(token, name, "waits", generation), title=title, detail=reason, event=event)
+        self._held[("wait",)] = (now_s + STANDBY_HELD_S, message)
 
     def add_agents(self, usable: Collection[str], places: int, token: str, now_s: float) -> None:
         """Note the agents that may train, each by a name that is unique to its process. It is news when they are no
         longer more than the places. ``usable`` is empty while the run may be ending: the news then waits."""
-        had_standby = self._held.pop(("agents",), None) is not None or self._has_standby
-        self._has_standby = len(usable) > places if usable else had_standby
+        unsent_warning = self._held.pop(("agents",), None)
+        had_standby = unsent_warning is not None or self._has_standby
+        if usable:
+            self._has_standby = len(usable) > places
+        else:
+            self._has_standby = had_standby
+
         if had_standby and not self._has_standby and not self._is_over:
             agents = counted(len(usable), "agent is", "agents are")
             reason = f"{agents} left for {counted(places, 'slot')}; start more agents"
             event = self._event("no_standby", now_s, generation=0, reason=reason)
             key = (token, "agents", *sorted(usable))
             message = Message(key=key, title="no standby left", detail=reason, event=event, again_s=STANDBY_AGAIN_S)
-            self._held["agents",] = now_s + STANDBY_HELD_S, message
+            self._held[("agents",)] = (now_s + STANDBY_HELD_S, message)
 
     def _fault(self, event: EventFields, token: str) -> None:
-        kind = event["failure_class"]
+        failure_class = event["failure_class"]
         generation = event["generation"]
         replica = event.get("replica")
-        if kind == "store_lost" and not event["suspects"]:
-            title = "store_lost, the agents that cannot reach the store end with exit code 75"
+
+        if failure_class == "store_lost" and not event["suspects"]:
+            title = "store_lost, the agents that cannot reach the store terminate with exit code 75"
             self._end((), title, f"{self.node_id}: {event['detail']}", event)
         elif event.get("reaction") == "report":  # bad numbers; no plan will follow
             key: tuple[object, ...] = (token, event["trouble"], event["evidence"][0]["step"])
-            self._ready.append(Message(key, f"{kind}, only reported, training goes on", event["detail"], event))
+            title = f"{failure_class}, only reported, training continues"
+            self._ready.append(Message(key, title, event["detail"], event))
         elif generation > self._explained.get((token, replica), -1):
-            suspects = event["suspects"] if traits_of(kind).fault_of == "node" else []
-            nodes = sorted({suspect["node_id"] for suspect in suspects})
-            key = ("fault", token, replica, generation, kind, *nodes)
-            message = Message(key, _title(kind, replica, "no recovery so far"), event["detail"], event)
-            if kind == "node_lost" and replica is not None:
-                held_s = LOSS_HELD_S
+            nodes = []
+            if traits_of(failure_class).fault_of == "node":
+                nodes = sorted({suspect["node_id"] for suspect in event["suspects"]})
+            key = ("fault", token, replica, generation, failure_class, *nodes)
+            message = Message(key, _title(failure_class, replica, "no recovery so far"), event["detail"], event)
+            if failure_class == "node_lost" and replica is not None:
+                delay_s = LOSS_HELD_S
             else:
-                held_s = FAULT_HELD_S
-            self._held.setdefault(key, (event["time"] + held_s, message))
+                delay_s = FAULT_HELD_S
+            self._held.setdefault(key, (event["time"] + delay_s, message))
 
     def _plan(self, event: EventFields, token: str) -> None:
-        kind = event["failure_class"]
+        failure_class = event["failure_class"]
         action = event["action"]
         parts = event.get("replicas") or [event]
         self._explain(token, {part.get("replica"): part["from_generation"] for part in parts})
         self._held.pop(("wait",), None)
+
         if event.get("newcomers"):
-            self._ready.append(
-                Message((token, "plan", event["generation"]), "the group grows again", event["reason"], event)
-            )
-        before, self._skipped = self._skipped, {(first, last) for first, last in event.get("skipped", ())}
-        if kind == "none" or action not in _ACTIONS:  # the end has a message of its own
+            growth_key = (token, "plan", event["generation"])
+            self._ready.append(Message(growth_key, "the group grows again", event["reason"], event))
+
+        previously_skipped = self._skipped
+        self._skipped = {(first, last) for first, last in event.get("skipped", ())}
+        if failure_class == "none" or action not in _ACTIONS:  # the end has a message of its own
             return
+
         replica = parts[0].get("replica") if len(parts) == 1 else None
-        is_shared = replica is not None and kind == "user_exception"  # it strikes all replicas at one step
-        key = (kind, action, event["starts"], event["steps_made"]) if is_shared else ("plan", event["generation"])
+        key: tuple[object, ...]
+        if replica is not None and failure_class == "user_exception":  # it strikes all replicas at one step
+            key = (failure_class, action, event["starts"], event["steps_made"])
+        else:
+            key = ("plan", event["generation"])
+
         outcome = _ACTIONS[action]
-        if kind == "bad_numbers":
-            new = sorted(self._skipped - before)
-            outcome = f"the run goes back and leaves out {steps_text(new)}" if new else "the steps are repeated"
+        if failure_class == "bad_numbers":
+            newly_skipped = sorted(self._skipped - previously_skipped)
+            if newly_skipped:
+                outcome = f"the run rolls back and skips {steps_text(newly_skipped)}"
+            else:
+                outcome = "the steps are repeated"
             if replica is not None:  # they spread to all replicas, and each gets a plan
-                key = (kind, event["trouble_step"], *sorted(self._skipped))
+                key = (failure_class, event["trouble_step"], *sorted(self._skipped))
                 replica = None
-        self._ready.append(Message((token, *key), _title(kind, replica, outcome), event["reason"], event))
+        self._ready.append(Message((token, *key), _title(failure_class, replica, outcome), event["reason"], event))
 
     def _end(self, key: tuple[object, ...], title: str, detail: str, event: EventFields) -> None:
         self._ready.append(Message(key, title, detail, event))
@@ -170,9 +203,10 @@ class MessageRules:
     def _explain(self, token: str, generations: Mapping[int | None, int]) -> None:
         """Drop the faults of these replicas, up to these generations. None stands for a run in restart mode."""
         self._explained |= {(token, replica): generation for replica, generation in generations.items()}
-        self._held = {
-            name: held for name, held in self._held.items() if name[0] != "fault" or name[2] not in generations
-        }
+        for key in list(self._held):
+            match key:
+                case ("fault", _token, replica, *_) if replica in generations:
+                    del self._held[key]
 
     def _event(self, name: str, now_s: float, **fields: object) -> EventFields:
         return {"time": now_s, "event": name, "run_id": self.run_id, "node_id": self.node_id, **fields}

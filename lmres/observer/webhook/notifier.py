@@ -90,11 +90,14 @@ class WebhookNotifier:
         self._is_closing = True
         atexit.unregister(self.close)
         self._put(lambda: None)
-        end_s = time.monotonic() + CLOSE_S
+
+        deadline_s = time.monotonic() + CLOSE_S
         for thread in self._threads:
-            thread.join(max(0.0, end_s - time.monotonic()))
-        if self._threads[1].is_alive():
-            self._report(f"it was not delivered within {CLOSE_S:.0f} s of the agent's end")
+            thread.join(max(0.0, deadline_s - time.monotonic()))
+        _, send_thread = self._threads
+        if send_thread.is_alive():
+            self._report(f"it was not delivered within {CLOSE_S:.0f} s of the agent's shutdown")
+
         self._over.set()
         self._outbox.put(None)
         self._store.close()
@@ -104,21 +107,24 @@ class WebhookNotifier:
             try:
                 self._inbox.put_nowait(change)
             except queue.Full:
-                self._report("too many events are waiting")
+                self._report("the event queue is full")
 
     # -- the thread that talks to the store ---------------------------------------------------------------------------
 
     def _decide(self) -> None:
-        look_at_s = 0.0
+        next_poll_s = 0.0
         while not self._over.is_set():
             with contextlib.suppress(queue.Empty):
-                self._inbox.get(timeout=max(0.0, look_at_s - time.monotonic()))()
+                task = self._inbox.get(timeout=max(0.0, next_poll_s - time.monotonic()))
                 while True:
-                    self._inbox.get_nowait()()
-            is_time = time.monotonic() >= look_at_s
-            self._advance(everything=is_time)
-            if is_time:
-                look_at_s = time.monotonic() + self._look_s
+                    task()
+                    task = self._inbox.get_nowait()
+
+            is_poll_due = time.monotonic() >= next_poll_s
+            self._advance(everything=is_poll_due)
+            if is_poll_due:
+                next_poll_s = time.monotonic() + self._look_s
+
             is_posting = any(claim.state == "mine" for claim in self._claims.values())
             if self._is_closing and self._inbox.empty() and not is_posting:
                 break
@@ -132,17 +138,20 @@ class WebhookNotifier:
             elif self._speaks_for_all():
                 self._hand_over(Claim(message=message, state="mine"))
             if len(self._claims) > MAX_MESSAGES:
-                del self._claims[next(iter(self._claims))]
-        due = [claim for claim in self._claims.values() if everything or claim.state in ("new", "posted")]
-        if not self._agents or not (due or everything):
+                oldest_key = next(iter(self._claims))
+                del self._claims[oldest_key]
+
+        due_claims = [claim for claim in self._claims.values() if everything or claim.state in ("new", "posted")]
+        if not self._agents or not (due_claims or everything):
             return
+
         try:
-            for claim in due:
-                was_mine = claim.state == "mine"
+            for claim in due_claims:
+                was_owned = claim.state == "mine"
                 claim.advance(self._store, self._folder, time.monotonic(), TAKE_OVER_S)
-                if claim.state == "mine" and not was_mine:
+                if claim.state == "mine" and not was_owned:
                     self._hand_over(claim)
-            if not due:
+            if not due_claims:
                 self._store.transact(Txn(success=(Get(key=self._folder),)), timeout_ms=REQUEST_MS)
             self._is_first = None
         except StoreError:  # the agent reports that
@@ -159,7 +168,7 @@ class WebhookNotifier:
         if self._outbox.qsize() >= MAX_MESSAGES:
             with contextlib.suppress(queue.Empty):
                 self._posted(self._outbox.get_nowait())
-                self._report("too many messages are waiting")
+                self._report("the message queue is full")
         self._outbox.put(claim)
 
     def _posted(self, claim: Claim | None) -> None:
@@ -169,15 +178,24 @@ class WebhookNotifier:
     # -- the thread that talks to the server --------------------------------------------------------------------------
 
     def _send(self) -> None:
-        while (claim := self._outbox.get()) is not None and not self._over.is_set():
-            if problem := delivery.post(self._url, payload(claim.message, self._url), sleep=self._over.wait):
+        while True:
+            claim = self._outbox.get()
+            if claim is None or self._over.is_set():
+                return
+
+            body = payload(claim.message, self._url)
+            problem = delivery.post(self._url, body, sleep=self._over.wait)
+            if problem:
                 self._report(problem)
             self._put(partial(self._posted, claim))
 
     def _report(self, problem: str) -> None:
         if not self._has_failed:
             self._has_failed = True
-            log.warning("observe.webhook: a message is lost: %s. This is logged once; the run is not affected", problem)
+            log.warning(
+                "observe.webhook: failed to deliver a message: %s. This is logged once; the run is not affected",
+                problem,
+            )
 
     def _guarded(self, work: Callable[[], None]) -> None:
         try:
@@ -186,4 +204,4 @@ class WebhookNotifier:
             self._over.set()
             self._outbox.put(None)
             cause = repr(error).replace(self._url, "URL")
-            log.warning("observe.webhook has failed and is off on this node: %s; training continues", cause)
+            log.warning("observe.webhook failed and is now disabled on this node: %s; training continues", cause)

@@ -22,22 +22,24 @@ _HARMLESS = str.maketrans({"`": "'", "<": "‹", ">": "›", "@": "＠"})
 
 def payload(message: Message, url: str) -> dict[str, object]:
     """Return the body of the request."""
-    name = _plain(message.event["run_id"], MAX_NAME_CHARS)
+    run_id = _plain(message.event["run_id"], MAX_NAME_CHARS)
     title = _plain(message.title, 2 * MAX_NAME_CHARS)
     detail = _plain(message.detail, MAX_DETAIL_CHARS)
-    text = f"lmres, run `{name}`: {title}\n```\n{detail}\n```"
-    parts = urlsplit(url)
-    host = f".{parts.hostname}"
+    text = f"lmres, run `{run_id}`: {title}\n```\n{detail}\n```"
+
+    url_parts = urlsplit(url)
+    host = f".{url_parts.hostname}"
     if host == ".chat.googleapis.com":
         return {"text": text}
-    if host.endswith(_DISCORD) and not parts.path.endswith("/slack"):
+    if host.endswith(_DISCORD) and not url_parts.path.endswith("/slack"):
         return {"content": text, "allowed_mentions": {"parse": []}}
     if host.endswith(_TEAMS):
-        lines = (f"lmres, run {name}: {title}", detail)  # unlike a TextBlock, a TextRun has no markup
+        lines = (f"lmres, run {run_id}: {title}", detail)  # unlike a TextBlock, a TextRun has no markup
         body = [{"type": "RichTextBlock", "inlines": [{"type": "TextRun", "text": line}]} for line in lines]
         card = {"type": "AdaptiveCard", "version": "1.2", "body": body}
         attachment = {"contentType": "application/vnd.microsoft.card.adaptive", "content": card}
         return {"type": "message", "attachments": [attachment]}
+
     fields = {
         key: value for key, value in message.event.items() if len(json.dumps(value, default=str)) <= MAX_FIELD_CHARS
     }
@@ -46,5 +48,8 @@ def payload(message: Message, url: str) -> dict[str, object]:
 
 def _plain(text: str, most: int) -> str:
     """Return one line of limited length in which nothing ends a code block or mentions a person."""
-    line = "".join(c if c.isprintable() else " " for c in text[:most]).translate(_HARMLESS)
-    return line if len(text) <= most else f"{line}…"
+    printable = "".join(char if char.isprintable() else " " for char in text[:most])
+    line = printable.translate(_HARMLESS)
+    if len(text) > most:
+        line += "…"
+    return line
