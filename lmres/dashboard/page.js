@@ -4,109 +4,136 @@
 
 const PHASES = ["detect", "decide", "stop", "rendezvous", "start", "restore", "first_step"];
 const MAX_NODES = 5; // in the timeline of a recovery; the slowest
-const FRESH_S = 3; // an older heartbeat stands out
-const RESULTS = {
+const LATE_HEARTBEAT_S = 3; // an older heartbeat stands out
+const ACTION_LABELS = {
   restart: "workers restarted",
   replace: "node replaced",
   shrink: "fewer nodes",
   stop: "the run was stopped",
   pending: "no plan yet",
 };
-const SIGNS = {ok: "●", warning: "▲", stopped: "■", failed: "✕"};
-const MAX_COSTS = 6; // below the chart; the newest
-const DONE = { // with steps, after bad numbers
+const HEALTH_ICONS = {ok: "●", warning: "▲", stopped: "■", failed: "✕"};
+const MAX_LEGEND_ITEMS = 6; // below the chart; the newest
+const MARK_LABELS = { // with steps, after bad numbers
   repeated: "repeated",
   rolled_back: "rolled back",
-  left_out: "left out",
+  left_out: "skipped",
   reported: "only reported",
   stopped: "ended the run",
 };
-const SVG = ["svg", "polyline"];
-const TICKS_S = [1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 10800, 21600, 43200];
+const SVG_TAGS = ["svg", "polyline"];
+const TICK_INTERVALS_S = [1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 10800, 21600, 43200];
 const DAY_S = 86400;
 
 const byId = (id) => document.getElementById(id);
-const words = (name) => String(name).replaceAll("_", " ");
-const known = (value) => value !== null && value !== undefined && value !== "";
-const seconds = (value) => (known(value) ? `${value.toFixed(2)} s` : "–");
-const number = (value) => (known(value) ? value.toLocaleString("en") : "–");
-const percent = (share) => (known(share) ? `${(share * 100).toFixed(1)} %` : "–");
-const counted = (count, one, several = `${one}s`) => `${number(count)} ${count === 1 ? one : several}`;
-const lost = (steps) => known(steps) && `${counted(steps, "step")} lost`;
-const day = (time) => new Date(time * 1000).toLocaleDateString("en", {month: "short", day: "numeric"});
+const humanize = (name) => String(name).replaceAll("_", " ");
+const isSet = (value) => value !== null && value !== undefined && value !== "";
+const formatSeconds = (value) => (isSet(value) ? `${value.toFixed(2)} s` : "–");
+const formatNumber = (value) => (isSet(value) ? value.toLocaleString("en") : "–");
+const formatPercent = (share) => (isSet(share) ? `${(share * 100).toFixed(1)} %` : "–");
+const pluralize = (count, noun, plural = `${noun}s`) => `${formatNumber(count)} ${count === 1 ? noun : plural}`;
+const formatLostSteps = (steps) => isSet(steps) && `${pluralize(steps, "step")} lost`;
+const formatDay = (time) => new Date(time * 1000).toLocaleDateString("en", {month: "short", day: "numeric"});
 
 // In the browser's zone. The date is left out on the day of `now`.
-function clock(time, now, timeStyle = "medium") {
-  const isToday = known(now) && Math.abs(now - time) < DAY_S && day(time) === day(now);
-  return (isToday ? "" : `${day(time)} `) + new Date(time * 1000).toLocaleTimeString("en-GB", {timeStyle});
+function formatTime(time, now, timeStyle = "medium") {
+  const isToday = isSet(now) && Math.abs(now - time) < DAY_S && formatDay(time) === formatDay(now);
+  const timeOfDay = new Date(time * 1000).toLocaleTimeString("en-GB", {timeStyle});
+  return isToday ? timeOfDay : `${formatDay(time)} ${timeOfDay}`;
 }
 
-function duration(total) {
-  const parts = [[86400, "d"], [3600, "h"], [60, "min"], [1, "s"]];
-  const first = parts.findIndex(([size]) => total >= size);
-  if (first < 0) return "0 s";
-  const [[large, name], [small, rest] = [1, ""]] = parts.slice(first);
-  const more = Math.floor((total % large) / small);
-  return `${Math.floor(total / large)} ${name}${rest && more ? ` ${more} ${rest}` : ""}`;
+function formatDuration(total) {
+  const units = [[86400, "d"], [3600, "h"], [60, "min"], [1, "s"]];
+  const index = units.findIndex(([size]) => total >= size);
+  if (index < 0) return "0 s";
+
+  const [majorSize, majorUnit] = units[index];
+  const major = `${Math.floor(total / majorSize)} ${majorUnit}`;
+  if (index === units.length - 1) return major;
+
+  const [minorSize, minorUnit] = units[index + 1];
+  const minorCount = Math.floor((total % majorSize) / minorSize);
+  return minorCount ? `${major} ${minorCount} ${minorUnit}` : major;
 }
 
 // -- elements ---------------------------------------------------------------------------------------------------------
 
 // h("p.note", {id: "x"}, "text", other) makes <p class="note" id="x">. Children that are null or false are left out.
-function h(kind, attributes, ...children) {
-  const [name, ...classes] = kind.split(".");
-  const element = SVG.includes(name)
+function h(selector, attributes, ...children) {
+  const [name, ...classes] = selector.split(".");
+  const element = SVG_TAGS.includes(name)
     ? document.createElementNS("http://www.w3.org/2000/svg", name) : document.createElement(name);
   if (classes.length) element.setAttribute("class", classes.join(" "));
-  for (const [key, value] of Object.entries(attributes || {})) if (known(value)) element.setAttribute(key, value);
-  element.append(...children.flat(9).filter((child) => known(child) && child !== false));
+  for (const [key, value] of Object.entries(attributes || {})) {
+    if (isSet(value)) element.setAttribute(key, value);
+  }
+  element.append(...children.flat(9).filter((child) => isSet(child) && child !== false));
   return element;
 }
 
 // Make an element equal to a new one, but keep what has not changed. So the focus, selected text and opened parts stay.
-function update(old, made) {
-  const isSame = old.nodeName === made.nodeName && old.id === made.id;
-  if (!isSame) return old.replaceWith(made);
-  if (old.nodeType === Node.TEXT_NODE) {
-    if (old.data !== made.data) old.data = made.data;
-    return undefined;
+function patchNode(current, desired) {
+  if (current.nodeName !== desired.nodeName || current.id !== desired.id) {
+    current.replaceWith(desired);
+  } else if (current.nodeType === Node.TEXT_NODE) {
+    if (current.data !== desired.data) current.data = desired.data;
+  } else {
+    patchAttributes(current, desired);
+    patchChildren(current, desired);
   }
-  for (const {name} of [...old.attributes]) {
-    if (!made.hasAttribute(name) && name !== "open" && name !== "style") old.removeAttribute(name);
-  }
-  for (const {name, value} of made.attributes) {
-    if (old.getAttribute(name) !== value && name !== "open" && name !== "style") old.setAttribute(name, value);
-  }
-  if (old.style.cssText !== made.style.cssText) old.style.cssText = made.style.cssText;
-  const wanted = [...made.childNodes];
-  const named = new Map([...old.children].filter((child) => child.id).map((child) => [child.id, child]));
-  wanted.forEach((child, place) => {
-    const here = old.childNodes[place];
-    const earlier = child.id ? named.get(child.id) : here && !here.id ? here : null;
-    if (!earlier) return old.insertBefore(child, here || null);
-    if (earlier !== here) old.insertBefore(earlier, here || null);
-    return update(earlier, child);
-  });
-  while (old.childNodes.length > wanted.length) old.lastChild.remove();
-  return undefined;
 }
 
-function show(...parts) {
+function patchAttributes(current, desired) {
+  const isCopied = (name) => name !== "open" && name !== "style";
+  for (const {name} of [...current.attributes]) {
+    if (isCopied(name) && !desired.hasAttribute(name)) current.removeAttribute(name);
+  }
+  for (const {name, value} of desired.attributes) {
+    if (isCopied(name) && current.getAttribute(name) !== value) current.setAttribute(name, value);
+  }
+  if (current.style.cssText !== desired.style.cssText) current.style.cssText = desired.style.cssText;
+}
+
+function patchChildren(current, desired) {
+  const desiredChildren = [...desired.childNodes];
+  const childrenById = new Map([...current.children].filter((child) => child.id).map((child) => [child.id, child]));
+
+  desiredChildren.forEach((child, index) => {
+    const atIndex = current.childNodes[index] || null;
+    let reusable = null;
+    if (child.id) {
+      reusable = childrenById.get(child.id);
+    } else if (atIndex && !atIndex.id) {
+      reusable = atIndex;
+    }
+
+    if (reusable) {
+      if (reusable !== atIndex) current.insertBefore(reusable, atIndex);
+      patchNode(reusable, child);
+    } else {
+      current.insertBefore(child, atIndex);
+    }
+  });
+
+  while (current.childNodes.length > desiredChildren.length) current.lastChild.remove();
+}
+
+function render(...parts) {
   const focused = document.activeElement;
   const main = byId("main");
-  update(main, h("main", {id: "main"}, parts));
+  patchNode(main, h("main", {id: "main"}, parts));
   if (focused !== document.activeElement && focused.isConnected) focused.focus();
 }
 
 // The page's policy allows no style attributes, only this way. The values are shares of the parent.
-function placed(element, shares) {
+function positioned(element, shares) {
   for (const [side, share] of Object.entries(shares)) element.style[side] = `${share * 100}%`;
   return element;
 }
 
 const tag = (text, kind = "") => h(`span.tag${kind}`, null, text);
-const fact = ([name, ...value]) => h("div", null, h("dt", null, name), h("dd", null, value));
-const facts = (pairs) => h("dl.facts", null, pairs.map(fact));
+const definition = ([name, ...value]) => h("div", null, h("dt", null, name), h("dd", null, value));
+const definitionList = (pairs) => h("dl.facts", null, pairs.map(definition));
 
 // -- incidents --------------------------------------------------------------------------------------------------------
 
@@ -118,397 +145,580 @@ function incidentList(incidents) {
     incidents.length ? newestFirst.map(incidentItem) : h("p.quiet", null, "None so far."));
 }
 
+function actionText(incident) {
+  if (incident.rehearsal) return "rehearsal";
+  if (incident.rollback) return "rollback";
+  if (incident.newcomers?.length) return "more nodes";
+  return ACTION_LABELS[incident.action] || incident.action;
+}
+
+function resultSuffix(incident) {
+  if (incident.result === "failed") return ", no step completed before the next plan";
+  if (isSet(incident.result)) return `, ${incident.result} in ${formatSeconds(incident.total_s)}`;
+  return "";
+}
+
+function incidentTitle(incident) {
+  const action = actionText(incident);
+  const result = resultSuffix(incident);
+  if (incident.failure_class === "none") return [h("strong", null, action), result];
+  return [h("strong", null, humanize(incident.failure_class)), `: ${action}${result}`];
+}
+
 function incidentItem(incident) {
-  const name = known(incident.replica) ? `${incident.replica}.${incident.id}` : incident.id;
-  const when = known(incident.time) ? `planned ${clock(incident.time)}` : "";
-  const after = known(incident.run_s) ? `${duration(incident.run_s)} into the run` : "";
-  const result = incident.rehearsal ? "rehearsal" : incident.rollback ? "rollback"
-    : incident.newcomers?.length ? "more nodes" : RESULTS[incident.action] || incident.action;
-  const took = incident.result === "failed" ? ", no step before the next plan"
-    : known(incident.result) ? `, ${incident.result} in ${seconds(incident.total_s)}` : "";
-  const level = [known(incident.level) && `level ${words(incident.level)}`, lost(incident.steps_lost)];
-  const title = incident.failure_class === "none"
-    ? [h("strong", null, result), took]
-    : [h("strong", null, words(incident.failure_class)), `: ${result}${took}`];
+  const name = isSet(incident.replica) ? `${incident.replica}.${incident.id}` : incident.id;
+  const details = [
+    `incident ${name}`,
+    isSet(incident.level) && `level ${humanize(incident.level)}`,
+    formatLostSteps(incident.steps_lost),
+    isSet(incident.run_s) && `${formatDuration(incident.run_s)} into the run`,
+    isSet(incident.time) && `planned ${formatTime(incident.time)}`,
+  ];
+
   return h("details.incident", {id: `incident-${incident.replica ?? ""}-${incident.id}`},
     h("summary", null,
-      h("span.title", null, title),
+      h("span.title", null, incidentTitle(incident)),
       h("span.cause", null, incident.cause),
-      h("span.quiet", null, [`incident ${name}`, ...level, after, when].filter(Boolean).join(" · "))),
-    h("div.body", null, phases(incident), startParts(incident), evidence(incident), activity(incident),
-      rank0(incident), plan(incident)));
+      h("span.quiet", null, details.filter(Boolean).join(" · "))),
+    h("div.body", null,
+      recoverySection(incident),
+      startupSection(incident),
+      evidenceSection(incident),
+      activitySection(incident),
+      rank0Section(incident),
+      planSection(incident)));
 }
 
-function phases(incident) {
+const phaseTime = (node, name) => node.phases[`${name}_s`];
+const recoveryTime = (node) => PHASES.reduce((sum, name) => sum + (phaseTime(node, name) || 0), 0);
+const startupTime = (node) => Object.values(node.start_parts).reduce((sum, part) => sum + part, 0);
+
+function recoverySection(incident) {
   if (incident.action === "stop" || !incident.phases.length) return null;
-  const total = (node) => PHASES.reduce((sum, name) => sum + (node.phases[`${name}_s`] || 0), 0);
-  const nodes = [...incident.phases].sort((a, b) => total(b) - total(a));
-  const longest = total(nodes[0]) || 1;
+
+  const nodes = [...incident.phases].sort((a, b) => recoveryTime(b) - recoveryTime(a));
+  const longest = recoveryTime(nodes[0]) || 1;
   const hidden = nodes.length - MAX_NODES;
   return h("section", null, h("h3", null, "Recovery"),
-    known(incident.level_reason) && h("p", null, `Not exact: ${incident.level_reason}`),
+    isSet(incident.level_reason) && h("p", null, `Not exact: ${incident.level_reason}`),
     incident.result === "recovered" && h("p", null, `Verified: ${incident.verified}`),
-    nodes.slice(0, MAX_NODES).map((node) => {
-      const seen = PHASES.filter((name) => known(node.phases[`${name}_s`]));
-      const bar = h("div.bar", {"aria-hidden": "true"},
-        seen.map((name) => placed(h(`span.${name}`), {width: node.phases[`${name}_s`] / longest})));
-      return h("div.recovery", null, h("strong", null, node.node_id), ` ${seconds(total(node))}`, bar,
-        h("ul.legend", null, seen.map((name) => h("li", null, h(`i.${name}`, {"aria-hidden": "true"}),
-          `${words(name)} ${seconds(node.phases[`${name}_s`])}`))));
-    }),
-    hidden > 0 && h("p.quiet", null, `${counted(hidden, "more node was", "more nodes were")} faster.`));
+    nodes.slice(0, MAX_NODES).map((node) => recoveryTimeline(node, longest)),
+    hidden > 0 && h("p.quiet", null, `${pluralize(hidden, "more node was", "more nodes were")} faster.`));
 }
 
-function startParts(incident) {
+function recoveryTimeline(node, longest) {
+  const measured = PHASES.filter((name) => isSet(phaseTime(node, name)));
+  const segments = measured.map((name) => positioned(h(`span.${name}`), {width: phaseTime(node, name) / longest}));
+  const legend = measured.map((name) => h("li", null,
+    h(`i.${name}`, {"aria-hidden": "true"}),
+    `${humanize(name)} ${formatSeconds(phaseTime(node, name))}`));
+
+  return h("div.recovery", null,
+    h("strong", null, node.node_id),
+    ` ${formatSeconds(recoveryTime(node))}`,
+    h("div.bar", {"aria-hidden": "true"}, segments),
+    h("ul.legend", null, legend));
+}
+
+function startupSection(incident) {
   const largest = incident.largest_part;
   if (!largest) return null;
-  const total = (node) => Object.values(node.start_parts).reduce((sum, part) => sum + part, 0);
-  const nodes = incident.phases.filter((node) => node.start_parts).sort((a, b) => total(b) - total(a));
-  const parts = (node) => Object.entries(node.start_parts).filter(([, time]) => time >= 0.005)
-    .sort((a, b) => b[1] - a[1]).map(([name, time]) => h("li", null, `${words(name)} ${seconds(time)}`));
+
+  const nodes = incident.phases.filter((node) => node.start_parts).sort((a, b) => startupTime(b) - startupTime(a));
+  const advice = `The largest part is ${humanize(largest.part)} (${formatSeconds(largest.time_s)}): ${largest.advice}`;
   return h("section", null, h("h3", null, "From the workers' start to their first step"),
-    nodes.slice(0, MAX_NODES).map((node) => h("div.recovery", null,
-      h("strong", null, node.node_id), ` ${seconds(total(node))}`, h("ul.legend", null, parts(node)))),
-    h("p", null, `The largest part is ${words(largest.part)} (${seconds(largest.time_s)}): ${largest.advice}`));
+    nodes.slice(0, MAX_NODES).map(startupBreakdown),
+    h("p", null, advice));
 }
 
-function evidence(incident) {
+function startupBreakdown(node) {
+  const parts = Object.entries(node.start_parts)
+    .filter(([, time]) => time >= 0.005)
+    .sort(([, timeA], [, timeB]) => timeB - timeA)
+    .map(([name, time]) => h("li", null, `${humanize(name)} ${formatSeconds(time)}`));
+
+  return h("div.recovery", null,
+    h("strong", null, node.node_id),
+    ` ${formatSeconds(startupTime(node))}`,
+    h("ul.legend", null, parts));
+}
+
+function evidenceSection(incident) {
+  const items = incident.evidence.map(evidenceItem);
   return h("section", null, h("h3", null, "Evidence"),
-    incident.evidence.length ? h("ol.evidence", null, incident.evidence.map((item) => h("li", null,
-      item.first && tag("first cause", ".bad"), " ", item.headline,
-      h("div.quiet", null, [
-        known(item.at_s) && `+${seconds(item.at_s)}`,
-        item.reporter ? `seen by ${item.reporter}` : "from the plan",
-        item.weight !== "unknown" && item.weight,
-        known(item.pid) && `pid ${item.pid}`,
-      ].filter(Boolean).join(" · ")),
-      printed(item))))
-      : h("p.quiet", null, "None."));
+    items.length ? h("ol.evidence", null, items) : h("p.quiet", null, "None."));
+}
+
+function evidenceItem(item) {
+  const details = [
+    isSet(item.at_s) && `+${formatSeconds(item.at_s)}`,
+    item.reporter ? `seen by ${item.reporter}` : "from the plan",
+    item.weight !== "unknown" && item.weight,
+    isSet(item.pid) && `pid ${item.pid}`,
+  ];
+  return h("li", null,
+    item.first && tag("first cause", ".bad"), " ", item.headline,
+    h("div.quiet", null, details.filter(Boolean).join(" · ")),
+    workerOutput(item));
 }
 
 // The traceback of an exception, or what a crashed worker printed last. It is closed if another failure was the cause.
-function printed(item) {
+function workerOutput(item) {
   const lines = item.exception ? item.exception.last_lines : item.output;
   if (!lines.length) return null;
-  const isEcho = item.weight === "secondary" && !item.first;
-  return h("details", isEcho ? null : {open: "open"},
-    h("summary", null, item.exception ? "Traceback" : "Last lines"), stack(lines, item.headline));
+  const isSecondary = item.weight === "secondary" && !item.first;
+  return h("details", isSecondary ? null : {open: "open"},
+    h("summary", null, item.exception ? "Traceback" : "Last lines"), codeBlock(lines, item.headline));
 }
 
-function rank0(incident) {
+function rank0Section(incident) {
   if (!incident.rank0_output.length) return null;
-  return h("section", null, h("h3", null, "Last lines of rank 0"), stack(incident.rank0_output, "rank 0"));
+  return h("section", null, h("h3", null, "Last lines of rank 0"), codeBlock(incident.rank0_output, "rank 0"));
 }
 
-const stack = (lines, name) => h("pre", {tabindex: "0", "aria-label": `Lines: ${name}`}, lines.join("\n"));
+const codeBlock = (lines, name) => h("pre", {tabindex: "0", "aria-label": `Lines: ${name}`}, lines.join("\n"));
 
 // What the workers were doing. The stack of a blamed one is open.
-function activity(incident) {
+function activitySection(incident) {
   if (!incident.workers.length) return null;
-  const blamed = new Set(incident.evidence.filter((item) => item.first).map((item) => item.rank));
-  const order = [...incident.workers].sort((a, b) => blamed.has(b.rank) - blamed.has(a.rank) || a.rank - b.rank);
-  return h("section", null, h("h3", null, "What the workers were doing"), order.map((worker) => {
-    const name = `rank ${worker.rank} on ${worker.node_id}`;
-    const doing = [
-      worker.phase ? `${words(worker.phase)} for ${seconds(worker.phase_s)}` : "not known",
-      known(worker.step) && `step ${worker.step}`,
-      worker.last && `last collective ${worker.last}`,
-      worker.state && `process state ${worker.state}`,
-    ].filter(Boolean).join(", ");
-    const title = [h("strong", null, name), ": ", doing, " ", blamed.has(worker.rank) && tag("blamed", ".bad")];
-    if (!worker.stack.length) return h("p", null, title);
-    return h("details.worker", blamed.has(worker.rank) ? {open: "open"} : null,
-      h("summary", null, title), stack(worker.stack, name));
-  }));
+
+  const blamedRanks = new Set(incident.evidence.filter((item) => item.first).map((item) => item.rank));
+  const workers = [...incident.workers].sort((a, b) => a.rank - b.rank);
+  const blamed = workers.filter((worker) => blamedRanks.has(worker.rank));
+  const others = workers.filter((worker) => !blamedRanks.has(worker.rank));
+  return h("section", null, h("h3", null, "What the workers were doing"),
+    blamed.map((worker) => workerItem(worker, {isBlamed: true})),
+    others.map((worker) => workerItem(worker, {isBlamed: false})));
 }
 
-function plan(incident) {
-  const moved = incident.moves.filter((move) => known(move.before) && move.before !== move.after);
-  const once = (reason) => (incident.reason.includes(reason) ? "see the decision" : reason);
+function workerItem(worker, {isBlamed}) {
+  const name = `rank ${worker.rank} on ${worker.node_id}`;
+  const details = [
+    worker.phase ? `${humanize(worker.phase)} for ${formatSeconds(worker.phase_s)}` : "phase unknown",
+    isSet(worker.step) && `step ${worker.step}`,
+    worker.last && `last collective ${worker.last}`,
+    worker.state && `process state ${worker.state}`,
+  ].filter(Boolean).join(", ");
+  const title = [h("strong", null, name), ": ", details, " ", isBlamed && tag("blamed", ".bad")];
+
+  if (!worker.stack.length) return h("p", null, title);
+  return h("details.worker", isBlamed ? {open: "open"} : null,
+    h("summary", null, title), codeBlock(worker.stack, name));
+}
+
+function planSection(incident) {
+  const moved = incident.moves.filter((move) => isSet(move.before) && move.before !== move.after);
+  const unlessRepeated = (reason) => (incident.reason.includes(reason) ? "see the decision" : reason);
+  const exclusion = incident.failure_class === "drain" ? "Drained" : "Quarantined";
   const rows = [
     ["Decision", incident.decision || incident.reason],
     ...moved.map((move) => [`Slot ${move.slot}`, `${move.before} → ${move.after || "empty"}`]),
-    known(incident.healed_from) && ["Got the state from", `replica ${incident.healed_from}`],
-    ...incident.quarantined.map((item) => [
-      `${incident.failure_class === "drain" ? "Drained" : "Quarantined"} ${item.node_id}`,
-      once(item.reason),
-    ]),
-    ...Object.entries(incident.dismissed).map(([node, reason]) => [`Dismissed ${node}`, once(reason)]),
-    incident.charged.length > 0 && ["Spends a restart", incident.charged.join(", ")],
-    known(incident.exit_code) && ["Exit code of the agents", incident.exit_code],
-    known(incident.plan_id) && ["Plan", incident.plan_id],
+    isSet(incident.healed_from) && ["Healed from", `replica ${incident.healed_from}`],
+    ...incident.quarantined.map((item) => [`${exclusion} ${item.node_id}`, unlessRepeated(item.reason)]),
+    ...Object.entries(incident.dismissed).map(([node, reason]) => [`Dismissed ${node}`, unlessRepeated(reason)]),
+    incident.charged.length > 0 && ["Restart counted against", incident.charged.join(", ")],
+    isSet(incident.exit_code) && ["Exit code of the agents", incident.exit_code],
+    isSet(incident.plan_id) && ["Plan", incident.plan_id],
   ];
-  return h("section", null, h("h3", null, "Plan"), facts(rows.filter(Boolean)));
+  return h("section", null, h("h3", null, "Plan"), definitionList(rows.filter(Boolean)));
 }
 
 // -- the chart --------------------------------------------------------------------------------------------------------
 
 // The first of 1, 2, 5, 10, 20 and so on that is at least so large.
-function round(least, smallest = 1) {
-  const power = 10 ** Math.floor(Math.log10(Math.max(least, smallest)));
-  return power * [1, 2, 5, 10].find((factor) => factor * power >= least);
+function niceInterval(target, minimum = 1) {
+  const power = 10 ** Math.floor(Math.log10(Math.max(target, minimum)));
+  return power * [1, 2, 5, 10].find((factor) => factor * power >= target);
 }
 
 function multiples(size, low, high) {
   const first = Math.ceil(low / size);
-  return Array.from({length: Math.floor(high / size) - first + 1}, (_, place) => (first + place) * size);
+  const last = Math.floor(high / size);
+  return Array.from({length: last - first + 1}, (_, index) => (first + index) * size);
 }
 
 // Round clock times between start and end, far enough apart for their texts.
 function timeTicks(start, end, pixels) {
-  const perPixel = (end - start) / pixels;
-  const wide = day(start) === day(end) ? 75 : 100;
-  const size = TICKS_S.find((each) => each >= wide * perPixel) || round((55 * perPixel) / DAY_S) * DAY_S;
-  const text = (time) => (size < DAY_S ? clock(time, end, size < 60 ? "medium" : "short") : day(time + DAY_S / 2));
-  const zone = new Date(end * 1000).getTimezoneOffset() * 60;
-  return multiples(size, start - zone, end - zone).map((local) => [local + zone, text(local + zone)]);
+  const secondsPerPixel = (end - start) / pixels;
+  const labelPixels = formatDay(start) === formatDay(end) ? 75 : 100;
+  let interval = TICK_INTERVALS_S.find((candidate) => candidate >= labelPixels * secondsPerPixel);
+  if (!interval) interval = niceInterval((55 * secondsPerPixel) / DAY_S) * DAY_S;
+
+  const label = (time) => {
+    if (interval < DAY_S) return formatTime(time, end, interval < 60 ? "medium" : "short");
+    return formatDay(time + DAY_S / 2);
+  };
+  const zoneOffset = new Date(end * 1000).getTimezoneOffset() * 60;
+  return multiples(interval, start - zoneOffset, end - zoneOffset)
+    .map((localTime) => localTime + zoneOffset)
+    .map((time) => [time, label(time)]);
 }
 
 // The points are shares of the width and the height.
-function line(points) {
+function svgLine(points) {
   const texts = points.map(([x, y]) => `${(x * 1000).toFixed(1)},${(1000 - y * 1000).toFixed(1)}`);
   return h("svg", {viewBox: "0 0 1000 1000", preserveAspectRatio: "none"}, h("polyline", {points: texts.join(" ")}));
 }
 
-function chart({points, interruptions, removed}) {
+const plotWidth = () => Math.max(200, byId("main").clientWidth - 120);
+const gridLine = (label, bottom) => positioned(h("div.level", null, h("span", null, label)), {bottom});
+const axisTick = (label, left) => positioned(h("span.tick", null, label), {left});
+
+function stepChart({points, interruptions, removed}) {
+  if (!points.length) return null;
   const steps = points.map(([, step]) => step);
-  const [least, most] = [Math.min(...steps), Math.max(...steps)];
-  if (!points.length || least === most || points[0][0] === points.at(-1)[0]) return null;
-  const [[start], [end]] = [points[0], points.at(-1)];
-  const size = round((most - least) / 4);
-  const [low, high] = [Math.floor(least / size) * size, most + (most - least) / 20];
+  const minStep = Math.min(...steps);
+  const maxStep = Math.max(...steps);
+  const [start, firstStep] = points[0];
+  const [end, lastStep] = points.at(-1);
+  if (minStep === maxStep || start === end) return null;
+
+  const interval = niceInterval((maxStep - minStep) / 4);
+  const low = Math.floor(minStep / interval) * interval;
+  const high = maxStep + (maxStep - minStep) / 20;
   const x = (time) => Math.max(0, (time - start) / (end - start));
   const y = (step) => (step - low) / (high - low);
-  const pixels = Math.max(200, byId("main").clientWidth - 120);
-  let free = Infinity; // an incident's name is left out where that of a newer one is
-  const bands = [...interruptions].reverse().map((each) => {
-    const hasRoom = (free - x(each.time)) * pixels > 14 + 8 * each.name.length;
-    if (hasRoom) free = x(each.time);
-    const band = h("div.band", {title: `${words(each.kind)}: ${each.cost}`}, hasRoom && tag(each.name, ".bad"));
-    return placed(band, {left: x(each.time), width: Math.min(1, x(each.time + each.total_s)) - x(each.time)});
-  });
-  const shown = interruptions.slice(-MAX_COSTS);
-  const earlier = interruptions.length - shown.length + removed;
-  const about = `From step ${points[0][1]} at ${clock(start, end)} to step ${points.at(-1)[1]} at ${clock(end, end)}`;
+  const pixels = plotWidth();
+
+  const ticks = timeTicks(start, end, pixels).filter(([time]) => (1 - x(time)) * pixels > 20);
+  const plot = h("div.plot", null,
+    multiples(interval, low, high).map((step) => gridLine(formatNumber(step), y(step))),
+    ticks.map(([time, label]) => axisTick(label, x(time))),
+    incidentBands(interruptions, x, pixels),
+    svgLine(points.map(([time, step]) => [x(time), y(step)])));
+
+  const widestLabel = formatNumber(Math.floor(high));
+  const summary = `From step ${firstStep} at ${formatTime(start, end)} to step ${lastStep} at ${formatTime(end, end)}`;
   return h("section", {"aria-labelledby": "steps"}, h("h2", {id: "steps"}, "Steps over time"),
     h("div.chart", null,
-      h("div.frame", {role: "img", "aria-label": about},
-        h("span.widest", null, number(Math.floor(high))),
-        h("div.plot", null,
-          multiples(size, low, high).map((step) => placed(h("div.level", null, h("span", null, number(step))),
-            {bottom: y(step)})),
-          timeTicks(start, end, pixels).filter(([time]) => (1 - x(time)) * pixels > 20)
-            .map(([time, text]) => placed(h("span.tick", null, text), {left: x(time)})),
-          bands,
-          line(points.map(([time, step]) => [x(time), y(step)])))),
-      shown.length > 0 && h("ul.costs", null,
-        earlier > 0 && h("li.quiet", null, `${earlier} earlier${removed ? `, ${removed} of them not marked` : ""}`),
-        shown.map((each) => h("li", null, tag(each.name, ".bad"), h("span", null,
-          `${clock(each.time, end)} `, h("strong", null, words(each.kind)), ": ",
-          h("span.cost", null, each.cost)))))));
+      h("div.frame", {role: "img", "aria-label": summary}, h("span.widest", null, widestLabel), plot),
+      incidentCosts(interruptions, removed, end)));
 }
 
-const short = (value) => (known(value) ? String(Number(value.toPrecision(4))) : "not finite");
+function incidentBands(interruptions, x, pixels) {
+  let lastLabelX = Infinity; // an incident's name is left out where that of a newer one is
+  return [...interruptions].reverse().map((incident) => {
+    const left = x(incident.time);
+    const right = Math.min(1, x(incident.time + incident.total_s));
+    const labelPixels = 14 + 8 * incident.name.length;
+    const hasRoom = (lastLabelX - left) * pixels > labelPixels;
+    if (hasRoom) lastLabelX = left;
 
-function lossChart({points, abandoned, marks, steps: [start, end], scale: [least, most]}) {
+    const title = `${humanize(incident.kind)}: ${incident.cost}`;
+    const band = h("div.band", {title}, hasRoom && tag(incident.name, ".bad"));
+    return positioned(band, {left, width: right - left});
+  });
+}
+
+function incidentCosts(interruptions, removed, now) {
+  const newest = interruptions.slice(-MAX_LEGEND_ITEMS);
+  if (!newest.length) return null;
+
+  const omitted = interruptions.length - newest.length + removed;
+  let omittedText = `${omitted} earlier`;
+  if (removed) omittedText += `, ${removed} of them not marked`;
+
+  const items = newest.map((incident) => h("li", null,
+    tag(incident.name, ".bad"),
+    h("span", null,
+      `${formatTime(incident.time, now)} `,
+      h("strong", null, humanize(incident.kind)),
+      ": ",
+      h("span.cost", null, incident.cost))));
+  return h("ul.costs", null, omitted > 0 && h("li.quiet", null, omittedText), items);
+}
+
+const formatFloat = (value) => (isSet(value) ? String(Number(value.toPrecision(4))) : "not finite");
+const lossOf = ([, , loss]) => loss;
+const hasFiniteLoss = (point) => isSet(lossOf(point));
+const describePoint = ([, step, loss]) => `${formatFloat(loss)} at step ${formatNumber(step)}`;
+const legendItem = (kind, label) => h("li", null, h(`i.${kind}`, {"aria-hidden": "true"}), h("span", null, label));
+
+function markLabel({first, last, action}) {
+  const steps = first === last
+    ? `step ${formatNumber(first)}`
+    : `steps ${formatNumber(first)} to ${formatNumber(last)}`;
+  return [h("strong", null, MARK_LABELS[action]), `: ${steps}`];
+}
+
+function lossChart({points, abandoned, marks, steps: [start, end], scale: [minLoss, maxLoss]}) {
   if (start === end) return null;
-  const span = Math.max(most - least, Math.abs(most) / 100) || 1;
-  const size = round(span / 4, 1e-300);
-  const [low, high] = [Math.floor(least / size) * size, least + span * 1.05];
+
+  const span = Math.max(maxLoss - minLoss, Math.abs(maxLoss) / 100) || 1;
+  const interval = niceInterval(span / 4, 1e-300);
+  const low = Math.floor(minLoss / interval) * interval;
+  const high = minLoss + span * 1.05;
   const x = (step) => Math.max(0, (step - start) / (end - start));
-  const y = (loss) => (known(loss) ? Math.max(0, Math.min(1, (loss - low) / (high - low))) : 1);
-  const pixels = Math.max(200, byId("main").clientWidth - 120);
-  const levels = multiples(size, low, high);
-  const dot = (kind, [, step, loss]) => placed(
-    h(`i.dot${kind}${known(loss) ? "" : ".gap"}`, {title: `step ${number(step)}: ${short(loss)}`}),
-    {left: x(step), bottom: y(loss)});
-  const text = ({first, last, action}) => [h("strong", null, DONE[action]),
-    first === last ? `: step ${number(first)}` : `: steps ${number(first)} to ${number(last)}`];
-  const key = (kind, ...about) => h("li", null, h(`i.${kind}`, {"aria-hidden": "true"}), h("span", null, about));
-  const gaps = [...points, ...abandoned].some(([, , loss]) => !known(loss));
-  const told = ([, step, loss]) => `${short(loss)} at step ${number(step)}`;
-  const about = `From ${told(points[0])} to ${told(points.at(-1))}`;
+  const y = (loss) => (isSet(loss) ? Math.max(0, Math.min(1, (loss - low) / (high - low))) : 1);
+  const pixels = plotWidth();
+
+  const dot = (kind, [, step, loss]) => {
+    const gapClass = isSet(loss) ? "" : ".gap";
+    const title = `step ${formatNumber(step)}: ${formatFloat(loss)}`;
+    return positioned(h(`i.dot${kind}${gapClass}`, {title}), {left: x(step), bottom: y(loss)});
+  };
+  const band = (mark) => {
+    const title = h("p", null, markLabel(mark)).textContent;
+    const left = x(mark.first);
+    return positioned(h(`div.mark.${mark.action}`, {title}), {left, width: x(mark.last) - left});
+  };
+
+  const gridLosses = multiples(interval, low, high);
+  const tickInterval = niceInterval(((end - start) * 80) / pixels);
+  const tickSteps = multiples(tickInterval, start, end).filter((step) => (1 - x(step)) * pixels > 20);
+  const clipped = points.filter((point) => y(lossOf(point)) === 1);
+  const plot = h("div.plot", null,
+    gridLosses.map((loss) => gridLine(formatFloat(loss), y(loss))),
+    tickSteps.map((step) => axisTick(formatNumber(step), x(step))),
+    marks.map(band),
+    svgLine(points.filter(hasFiniteLoss).map(([, step, loss]) => [x(step), y(loss)])),
+    clipped.map((point) => dot("", point)),
+    abandoned.map((point) => dot(".abandoned", point)));
+
+  const hasGaps = ![...points, ...abandoned].every(hasFiniteLoss);
+  const legend = h("ul.costs", null,
+    marks.length > MAX_LEGEND_ITEMS && h("li.quiet", null, `${marks.length - MAX_LEGEND_ITEMS} earlier`),
+    marks.slice(-MAX_LEGEND_ITEMS).map((mark) => legendItem(`mark.${mark.action}`, markLabel(mark))),
+    abandoned.length > 0 && legendItem("dot.abandoned", "discarded by a recovery or rollback"),
+    hasGaps && legendItem("dot.gap", "no finite loss"),
+    clipped.some(hasFiniteLoss) && legendItem("dot", "above the scale"));
+
+  const [widestLabel] = gridLosses.map(formatFloat).sort((a, b) => b.length - a.length);
+  const summary = `From ${describePoint(points[0])} to ${describePoint(points.at(-1))}`;
   return h("section", {"aria-labelledby": "loss"}, h("h2", {id: "loss"}, "Loss over the steps"),
     h("div.chart", null,
-      h("div.frame", {role: "img", "aria-label": about},
-        h("span.widest", null, levels.map(short).sort((a, b) => b.length - a.length)[0]),
-        h("div.plot", null,
-          levels.map((loss) => placed(h("div.level", null, h("span", null, short(loss))), {bottom: y(loss)})),
-          multiples(round(((end - start) * 80) / pixels), start, end).filter((step) => (1 - x(step)) * pixels > 20)
-            .map((step) => placed(h("span.tick", null, number(step)), {left: x(step)})),
-          marks.map((each) => placed(h(`div.mark.${each.action}`, {title: h("p", null, text(each)).textContent}),
-            {left: x(each.first), width: x(each.last) - x(each.first)})),
-          line(points.filter(([, , loss]) => known(loss)).map(([, step, loss]) => [x(step), y(loss)])),
-          points.filter(([, , loss]) => y(loss) === 1).map((point) => dot("", point)),
-          abandoned.map((point) => dot(".abandoned", point)))),
-      h("ul.costs", null,
-        marks.length > MAX_COSTS && h("li.quiet", null, `${marks.length - MAX_COSTS} earlier`),
-        marks.slice(-MAX_COSTS).map((each) => key(`mark.${each.action}`, text(each))),
-        abandoned.length > 0 && key("dot.abandoned", "abandoned when the run went back"),
-        gaps && key("dot.gap", "no finite loss"),
-        points.some(([, , loss]) => known(loss) && y(loss) === 1) && key("dot", "above the scale"))));
+      h("div.frame", {role: "img", "aria-label": summary}, h("span.widest", null, widestLabel), plot),
+      legend));
 }
 
 // -- the run ----------------------------------------------------------------------------------------------------------
 
-function runParts(view, incidents, trouble) {
+// Also sets the title of the browser tab.
+function runHeader(view, fetchError) {
   const run = view.status;
-  const health = trouble && view.health === "ok" && !view.ended ? "warning" : view.health;
-  const count = run.warnings.length;
-  const state = words(run.state) + (count ? `, ${counted(count, "warning")}` : "");
-  const sign = SIGNS[health];
-  document.title = `${sign} ${view.run_id}: ${state}`;
-  const speed = known(view.steps_per_s) ? `${Number(view.steps_per_s.toPrecision(3))} a second` : "";
-  const behind = (step) => (known(step) && run.step > step ? `${number(run.step - step)} behind` : "");
-  const problem = trouble || (view.problem && `Not read for ${duration(view.silent_s)}: ${view.problem}`);
-  const back = run.way_back;
-  const tried = [known(back.total_s) && `${seconds(back.total_s)} at the last try`, lost(back.steps_lost)];
+  let health = view.health;
+  if (fetchError && health === "ok" && !view.ended) health = "warning";
+
+  const warningCount = run.warnings.length;
+  let state = humanize(run.state);
+  if (warningCount) state += `, ${pluralize(warningCount, "warning")}`;
+  const icon = HEALTH_ICONS[health];
+  document.title = `${icon} ${view.run_id}: ${state}`;
+
+  let problem = fetchError;
+  if (!problem && view.problem) problem = `No update for ${formatDuration(view.silent_s)}: ${view.problem}`;
+
+  return h("header", null,
+    h("h1", null, view.run_id, " ",
+      h(`span.state.is-${health}`, null, h("span", {"aria-hidden": "true"}, `${icon} `), state)),
+    h("p", null, run.reason, isSet(run.history.time) && h("span.quiet.time", null, formatTime(run.history.time))),
+    run.advice && h("p", null, run.advice),
+    problem && h("p.warning", null, problem),
+    warningCount > 0 && h("ul.warning", null, run.warnings.map((text) => h("li", null, text))),
+    view.ended && h("p.warning", null, "The run is over. This is its last known status."),
+    !view.ended && run.stop_requested && h("p.warning", null, `Stop requested: ${run.stop_requested}`));
+}
+
+function runSummary(view) {
+  const run = view.status;
+  const speed = isSet(view.steps_per_s) ? `${Number(view.steps_per_s.toPrecision(3))} a second` : "";
+  const behind = (step) => (isSet(step) && run.step > step ? `${formatNumber(run.step - step)} behind` : "");
+  const resume = run.way_back;
+  const resumeCost = [
+    isSet(resume.total_s) && `${formatSeconds(resume.total_s)} at the last attempt`,
+    formatLostSteps(resume.steps_lost),
+  ];
+
+  const rows = [
+    ["Step", formatNumber(run.step), h("small", null, speed)],
+    run.losses && ["Loss", formatFloat(lossOf(run.losses.points.at(-1))),
+      h("small", null, isSet(run.losses.update) && `update ${formatFloat(run.losses.update)}`)],
+    ["Restorable step", formatNumber(view.restorable_step), h("small", null, behind(view.restorable_step))],
+    ["Verified step", formatNumber(view.verified_step), h("small", null, behind(view.verified_step))],
+    ["Training waits", formatPercent(run.waiting_share), h("small", null, "for captures and replays")],
+    ["Resume", humanize(resume.level), h("small", null, resumeCost.filter(Boolean).join(", "))],
+    ["Standbys", run.standbys],
+    ["Ranks", formatNumber(run.world_size)],
+    ["Mode", run.mode, h("small", null, isSet(run.epoch) && `epoch ${run.epoch}`)],
+    isSet(run.untrained_share) && ["Batches not trained", formatPercent(run.untrained_share),
+      h("small", null, formatNumber(run.untrained_batches))],
+  ];
+  return definitionList(rows.filter(Boolean));
+}
+
+function runSections(view, incidents, fetchError) {
+  const run = view.status;
   return [
-    h("header", null,
-      h("h1", null, view.run_id, " ",
-        h(`span.state.is-${health}`, null, h("span", {"aria-hidden": "true"}, `${sign} `), state)),
-      h("p", null, run.reason, known(run.history.time) && h("span.quiet.time", null, clock(run.history.time))),
-      run.advice && h("p", null, run.advice),
-      problem && h("p.warning", null, problem),
-      count > 0 && h("ul.warning", null, run.warnings.map((text) => h("li", null, text))),
-      view.ended && h("p.warning", null, "The run is over. This is the last view of it."),
-      !view.ended && run.stop_requested && h("p.warning", null, `Stop requested: ${run.stop_requested}`)),
-    facts([
-      ["Step", number(run.step), h("small", null, speed)],
-      run.losses && ["Loss", short(run.losses.points.at(-1)[2]),
-        h("small", null, known(run.losses.update) && `update ${short(run.losses.update)}`)],
-      ["Restorable step", number(view.restorable_step), h("small", null, behind(view.restorable_step))],
-      ["Verified step", number(view.verified_step), h("small", null, behind(view.verified_step))],
-      ["Training waits", percent(run.waiting_share), h("small", null, "for captures and replays")],
-      ["Resume", words(back.level), h("small", null, tried.filter(Boolean).join(", "))],
-      ["Standbys", run.standbys],
-      ["Ranks", number(run.world_size)],
-      ["Mode", run.mode, h("small", null, known(run.epoch) && `epoch ${run.epoch}`)],
-      known(run.untrained_share) && ["Batches not trained", percent(run.untrained_share),
-        h("small", null, number(run.untrained_batches))],
-    ].filter(Boolean)),
-    known(back.reason) && h("p.quiet", null, `The last try of the resume was not exact: ${back.reason}`),
-    chart(run.history),
+    runHeader(view, fetchError),
+    runSummary(view),
+    isSet(run.way_back.reason) && h("p.quiet", null, `The last resume was not exact: ${run.way_back.reason}`),
+    stepChart(run.history),
     run.losses && lossChart(run.losses),
     replicaTable(run.replicas),
     nodeTable(view),
     incidentList(incidents),
-    remarks("Reported", run.findings.map((item) => `${words(item.failure_class)}: ${item.detail}`)),
-    remarks("Could not join", run.refused.map((item) => `${item.node_id} on host ${item.host}: ${item.reason}`)),
-    remarks("Not covered", view.ended ? [] : run.not_covered.filter((text) => !run.warnings.includes(text))),
-    remarks("Unreadable records", run.unreadable.map((item) => `${item.key}: ${item.problem}`)),
+    listSection("Reported", run.findings.map((item) => `${humanize(item.failure_class)}: ${item.detail}`)),
+    listSection("Could not join", run.refused.map((item) => `${item.node_id} on host ${item.host}: ${item.reason}`)),
+    listSection("Not covered", view.ended ? [] : run.not_covered.filter((text) => !run.warnings.includes(text))),
+    listSection("Unreadable records", run.unreadable.map((item) => `${item.key}: ${item.problem}`)),
     h("footer.quiet", null, view.endpoint),
   ];
 }
 
-function remarks(title, texts) {
+function listSection(title, texts) {
   if (!texts.length) return null;
   return h("section", null, h("h2", null, title), h("ul", null, texts.map((text) => h("li", null, text))));
 }
 
-const note = (text) => known(text) && h("div.quiet", null, text);
+const note = (text) => isSet(text) && h("div.quiet", null, text);
 
 // Each row is its class, its name and its other cells.
-function table(title, head, rows) {
+function table(title, columns, rows) {
   const id = title.toLowerCase();
+  const [nameColumn, ...dataColumns] = columns;
+  const dataCell = (cell, index) => h(cell === "–" ? "td.unknown" : "td", {"data-name": dataColumns[index]}, cell);
+  const bodyRow = ([kind, name, ...cells]) => h(`tr.${kind}`, {id: `${nameColumn.toLowerCase()}-${name}`},
+    h("th", {scope: "row"}, name),
+    cells.map(dataCell));
+
   return h("section", {"aria-labelledby": id}, h("h2", {id}, title),
     h("table", null,
-      h("thead", null, h("tr", null, head.map((name) => h("th", {scope: "col"}, name)))),
-      h("tbody", null, rows.map(([kind, name, ...cells]) => h(`tr.${kind}`, {id: `${head[0].toLowerCase()}-${name}`},
-        h("th", {scope: "row"}, name),
-        cells.map((cell, place) => h(cell === "–" ? "td.unknown" : "td", {"data-name": head[place + 1]}, cell)))))));
+      h("thead", null, h("tr", null, columns.map((name) => h("th", {scope: "col"}, name)))),
+      h("tbody", null, rows.map(bodyRow))));
 }
 
 function replicaTable(replicas) {
-  const rows = replicas.map((each) => [each.state, each.replica,
-    [words(each.state), known(each.heals_from) && ` from replica ${each.heals_from}`, note(each.reason)],
-    number(each.step), each.starts, each.nodes.join(", ") || "–"]);
+  const rows = replicas.map((replica) => [
+    replica.state,
+    replica.replica,
+    [humanize(replica.state), isSet(replica.heals_from) && ` from replica ${replica.heals_from}`, note(replica.reason)],
+    formatNumber(replica.step),
+    replica.starts,
+    replica.nodes.join(", ") || "–",
+  ]);
   return rows.length > 0 && table("Replicas", ["Replica", "State", "Step", "Starts", "Nodes"], rows);
 }
 
 function nodeTable(view) {
-  const canHold = view.status.plan !== null && !view.ended;
-  const head = ["Node", "Role", "Ranks", "Host", "Heartbeat", "Step", "Copies of state", "Strikes"];
-  if (canHold) head.push("Action");
-  return table("Nodes", head, view.status.nodes.map((node) => nodeRow(node, canHold, view.status.state)));
+  const hasActions = view.status.plan !== null && !view.ended;
+  const headings = ["Node", "Role", "Ranks", "Host", "Heartbeat", "Step", "Copies of state", "Strikes"];
+  if (hasActions) headings.push("Action");
+  return table("Nodes", headings, view.status.nodes.map((node) => nodeRow(node, hasActions, view.status.state)));
 }
 
-function nodeRow(node, canHold, runState) {
-  const {node_id: name, heartbeat_age_s: age, state} = node;
+function roleCell(node) {
+  const isIdle = node.role === "active" && isSet(node.replica_state) && node.replica_state !== "training";
+  const role = isIdle ? node.replica_state : node.role;
+  return [humanize(role), isSet(node.slot) && ` slot ${node.slot}`, note(node.reason)];
+}
+
+function heartbeatCell(node) {
+  const age = node.heartbeat_age_s;
+  if (!isSet(age)) return "–";
+  const prefix = node.heartbeat_moved ? "" : "> ";
+  return [`${prefix}${age.toFixed(0)} s ago `, age > LATE_HEARTBEAT_S && tag("late", ".bad")];
+}
+
+function copiesCell(vault, runState) {
+  if (!vault) return "–";
+  const hasCopies = isSet(vault.safe_step) && runState !== "recovering"; // then a lost holder may still be counted
+  const copies = hasCopies ? `${vault.copies} of ${vault.copies_wanted}` : "–";
+  return [copies, note(vault.problem)];
+}
+
+function nodeRow(node, hasActions, runState) {
   const ranks = node.ranks.length > 1 ? `${node.ranks[0]}–${node.ranks.at(-1)}` : node.ranks.join("");
-  const isLate = known(age) && age > FRESH_S;
-  const isAway = node.role === "active" && known(node.replica_state) && node.replica_state !== "training";
-  const hasCopies = known(state?.safe_step) && runState !== "recovering"; // then a lost holder may still be counted
   const cells = [
-    [words(isAway ? node.replica_state : node.role), known(node.slot) && ` slot ${node.slot}`, note(node.reason)],
+    roleCell(node),
     ranks || "–",
     node.host,
-    known(age) ? [`${node.heartbeat_moved ? "" : "> "}${age.toFixed(0)} s ago `, isLate && tag("late", ".bad")] : "–",
-    number(node.step),
-    state ? [hasCopies ? `${state.copies} of ${state.copies_wanted}` : "–", note(state.problem)] : "–",
+    heartbeatCell(node),
+    formatNumber(node.step),
+    copiesCell(node.state, runState),
     node.strikes,
   ];
-  if (canHold) cells.push(node.role !== "gone" && holdButton(node));
-  return [node.role, name, ...cells];
+  if (hasActions) cells.push(node.role !== "gone" && actionButton(node));
+  return [node.role, node.node_id, ...cells];
 }
 
-function holdButton({node_id: name, taken_out: isOut}) {
-  const [kind, text] = isOut ? ["readmit", "Readmit"] : ["drain", "Drain"];
+function actionButton({node_id: name, taken_out: isExcluded}) {
+  const kind = isExcluded ? "readmit" : "drain";
+  const text = isExcluded ? "Readmit" : "Drain";
   return h("button", {type: "button", "data-kind": kind, "data-node": name, "aria-label": `${text} ${name}`}, text);
 }
 
 // -- the server -------------------------------------------------------------------------------------------------------
 
-const TOKEN = "lmres-token";
-const DENIED = "Reading this page needs the token. To enter it later, reload the page.";
-const DRAIN = "The node is taken out of use until it is readmitted. A standby takes its slot. "
-  + "Without a standby, the node trains on until one joins; in quorum mode it leaves if enough other replicas train.";
-const SILENT = "The dashboard does not answer. If it was ended, start it again and open the new address.";
-let asked = null; // what the dialog is about
+const TOKEN_KEY = "lmres-token";
+const DENIED_TEXT = "This page requires the token that lmres dashboard printed. To enter it later, reload the page.";
+const DRAIN_TEXT = "The node is taken out of use until it is readmitted. A standby takes its slot. "
+  + "Without a standby, the node keeps training until one joins; "
+  + "in quorum mode it leaves if enough other replicas are training.";
+const UNREACHABLE_TEXT = "The dashboard server is not responding. "
+  + "If it was stopped, run lmres dashboard again and open the new address.";
+let dialogAction = null; // what the dialog is about
 
 async function request(path, body) {
-  const headers = {"X-Lmres-Token": sessionStorage.getItem(TOKEN) || ""};
-  const answer = await fetch(path, body ? {method: "POST", headers, body: JSON.stringify(body)} : {headers});
-  if (answer.ok) return answer.json();
-  throw Object.assign(new Error(await answer.text()), {isDenied: answer.status === 403});
+  const options = {headers: {"X-Lmres-Token": sessionStorage.getItem(TOKEN_KEY) || ""}};
+  if (body) {
+    options.method = "POST";
+    options.body = JSON.stringify(body);
+  }
+
+  const response = await fetch(path, options);
+  if (response.ok) return response.json();
+
+  const error = new Error(await response.text());
+  error.isDenied = response.status === 403;
+  throw error;
 }
 
 // Show the answer to an action for a while.
-function say(text) {
-  byId("said").textContent = text;
-  setTimeout(() => { if (byId("said").textContent === text) byId("said").textContent = ""; }, 20000);
+function showToast(text) {
+  const toast = byId("toast");
+  toast.textContent = text;
+  setTimeout(() => {
+    if (toast.textContent === text) toast.textContent = "";
+  }, 20000);
 }
 
-function ask(about) {
-  asked = about;
-  const {kind, node} = about;
-  const [title, text, go] = {
-    drain: [`Drain ${node}`, DRAIN, "Drain"],
+function openDialog(action) {
+  dialogAction = action;
+  const {kind, node} = action;
+  const textsByKind = {
+    drain: [`Drain ${node}`, DRAIN_TEXT, "Drain"],
     readmit: [`Readmit ${node}`, "The node may be used again.", "Readmit"],
-    read: ["Token needed", "Other hosts can reach this dashboard, so reading it needs the token.", "Read"],
-  }[kind];
+    read: ["Token required", "Other hosts can reach this dashboard, so viewing it requires the token.", "View"],
+  };
+  const [title, text, submitLabel] = textsByKind[kind];
+
   byId("ask-title").textContent = title;
   byId("ask-text").textContent = text;
-  byId("ask-go").textContent = go;
+  byId("ask-go").textContent = submitLabel;
   byId("ask-reason").hidden = kind === "read";
-  byId("ask-token").hidden = kind !== "read" && sessionStorage.getItem(TOKEN) !== null;
+  byId("ask-token").hidden = kind !== "read" && sessionStorage.getItem(TOKEN_KEY) !== null;
   byId("ask-problem").textContent = "";
   if (!byId("ask").open) byId("ask").showModal();
 }
 
-async function answered(event) {
+async function onDialogSubmit(event) {
   event.preventDefault();
   const form = event.target;
-  if (form.token.value) sessionStorage.setItem(TOKEN, form.token.value.trim());
+  if (form.token.value) sessionStorage.setItem(TOKEN_KEY, form.token.value.trim());
+
   try {
-    const {kind, node} = asked;
-    if (kind === "read") await request("status");
-    else say((await request("hold", {kind, node_id: node, reason: form.reason.value})).message);
+    const {kind, node} = dialogAction;
+    if (kind === "read") {
+      await request("status");
+    } else {
+      const result = await request("hold", {kind, node_id: node, reason: form.reason.value});
+      showToast(result.message);
+    }
     form.reset();
     byId("ask").close();
   } catch (error) {
     if (error.isDenied) {
-      sessionStorage.removeItem(TOKEN);
+      sessionStorage.removeItem(TOKEN_KEY);
       byId("ask-token").hidden = false;
       form.token.value = "";
       form.token.focus();
@@ -517,30 +727,34 @@ async function answered(event) {
   }
 }
 
-async function follow() {
+async function pollServer() {
   let view = null;
   let incidents = [];
   let version = null;
   let lastState = null;
   let hasAsked = false;
   for (;;) {
-    let trouble = "";
+    let fetchError = "";
     try {
       const newest = await request("status");
       if (newest.incidents_version !== version) incidents = await request("incidents");
       version = newest.incidents_version;
       view = newest;
     } catch (error) {
-      if (error.isDenied && !hasAsked) ask({kind: "read"});
-      hasAsked ||= error.isDenied;
+      if (error.isDenied && !hasAsked) {
+        openDialog({kind: "read"});
+        hasAsked = true;
+      }
       version = null; // it may come back as a new process
-      trouble = error.isDenied ? DENIED : SILENT;
+      fetchError = error.isDenied ? DENIED_TEXT : UNREACHABLE_TEXT;
     }
-    if (view) show(runParts(view, incidents, trouble));
-    else show(h("p.warning", null, trouble));
-    const state = view && view.status.state;
+
+    if (view) render(runSections(view, incidents, fetchError));
+    else render(h("p.warning", null, fetchError));
+
+    const state = view?.status.state;
     if (lastState && state !== lastState) {
-      byId("heard").textContent = `The run is ${words(state)}: ${view.status.reason}`;
+      byId("announcement").textContent = `The run is ${humanize(state)}: ${view.status.reason}`;
     }
     lastState = state;
     await new Promise((resolve) => { setTimeout(resolve, 1000); });
@@ -551,21 +765,25 @@ function start() {
   const data = JSON.parse(byId("data").textContent);
   if (data) {
     const problems = data.unreadable.map((item) => `${item.key}: ${item.problem}`);
-    show(h("header", null, h("h1", null, data.run_id)), incidentList(data.incidents), remarks("Unreadable", problems));
+    render(
+      h("header", null, h("h1", null, data.run_id)),
+      incidentList(data.incidents),
+      listSection("Unreadable", problems));
     return;
   }
+
   const token = new URLSearchParams(location.hash.slice(1)).get("token");
   if (token) {
-    sessionStorage.setItem(TOKEN, token);
+    sessionStorage.setItem(TOKEN_KEY, token);
     history.replaceState(null, "", location.pathname); // not in bookmarks and screenshots
   }
   byId("main").addEventListener("click", (event) => {
     const {kind, node} = event.target.dataset;
-    if (kind) ask({kind, node});
+    if (kind) openDialog({kind, node});
   });
-  byId("ask").querySelector("form").addEventListener("submit", answered);
+  byId("ask").querySelector("form").addEventListener("submit", onDialogSubmit);
   byId("ask-cancel").addEventListener("click", () => byId("ask").close());
-  follow();
+  pollServer();
 }
 
 start();

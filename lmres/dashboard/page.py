@@ -18,24 +18,40 @@ def _part(name: str) -> str:
     return files(__package__).joinpath(name).read_text(encoding="utf-8")
 
 
+def _hash_source(name: str) -> str:
+    digest = hashlib.sha256(_part(name).encode()).digest()
+    return f"'sha256-{base64.b64encode(digest).decode()}'"
+
+
 def content_policy() -> str:
     """Return the Content-Security-Policy of the page."""
-    digests = (hashlib.sha256(_part(name).encode()).digest() for name in ("page.js", "page.css"))
-    script, style = (base64.b64encode(digest).decode() for digest in digests)
-    own = f"default-src 'none'; script-src 'sha256-{script}'; style-src 'sha256-{style}'"
-    return f"{own}; connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'"
+    directives = (
+        "default-src 'none'",
+        f"script-src {_hash_source('page.js')}",
+        f"style-src {_hash_source('page.css')}",
+        "connect-src 'self'",
+        "img-src data:",
+        "base-uri 'none'",
+        "form-action 'none'",
+    )
+    return "; ".join(directives)
 
 
 def build_page(title: str, data: object = None) -> str:
     """Return the page. ``data``: what ``lmres incidents --json`` prints, or None if the page asks its server."""
     # Within a JSON string, \u003c means "<". So no text can end the element or begin another one.
     json = msgspec.json.encode(data).decode().replace("<", "\\u003c")
-    parts = {
+    substitutions = {
         "POLICY": html.escape(content_policy()),
         "TITLE": html.escape(title),
         "STYLE": _part("page.css"),
         "SCRIPT": _part("page.js"),
         "DATA": json,
     }
-    before, *rest = _part("page.html").split("{{")
-    return before + "".join(parts[name] + after for name, after in (piece.split("}}", 1) for piece in rest))
+
+    head, *sections = _part("page.html").split("{{")
+    chunks = [head]
+    for section in sections:
+        placeholder, literal = section.split("}}", 1)
+        chunks += (substitutions[placeholder], literal)
+    return "".join(chunks)

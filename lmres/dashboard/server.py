@@ -58,7 +58,7 @@ class RequestRefused(Exception):
 def is_address_or_localhost(header: str) -> bool:
     """Return whether a Host header has an address or ``localhost``."""
     if not header.endswith("]") and ":" in header:
-        host = header.rpartition(":")[0]
+        host, _, _port = header.rpartition(":")
     else:
         host = header
     try:
@@ -80,12 +80,15 @@ class Dashboard(ThreadingHTTPServer):
         self.token = secrets.token_urlsafe(24)
         self._free = threading.BoundedSemaphore(MAX_CONNECTIONS)
         try:
-            self.address_family = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][0]
+            addresses = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+            self.address_family, *_ = addresses[0]
             super().__init__((host, port), PageHandler)
         except OSError as error:
-            message = f"can not listen on {host} port {port}: {error.strerror}; give another --host or --port"
+            message = f"cannot listen on {host} port {port}: {error.strerror}; use another --host or --port"
             raise ConfigError(message) from error
-        self.may_read_freely = ipaddress.ip_address(str(self.server_address[0])).is_loopback
+
+        bound_host = str(self.server_address[0])
+        self.may_read_freely = ipaddress.ip_address(bound_host).is_loopback
 
     def server_bind(self) -> None:
         """Bind without looking up the name of the host, which may take seconds."""
@@ -97,10 +100,10 @@ class Dashboard(ThreadingHTTPServer):
         host = str(self.server_address[0])
         port = self.server_address[1]
         if ipaddress.ip_address(host).is_unspecified:
-            name = socket.gethostname()
-        else:
-            name = host
-        return f"http://{f'[{name}]' if ':' in name else name}:{port}/#token={self.token}"
+            host = socket.gethostname()
+        if ":" in host:
+            host = f"[{host}]"
+        return f"http://{host}:{port}/#token={self.token}"
 
     def process_request(self, request: _Request, client_address: tuple[str, int]) -> None:
         if self._free.acquire(blocking=False):
@@ -116,7 +119,8 @@ class Dashboard(ThreadingHTTPServer):
 
     def handle_error(self, request: _Request, client_address: tuple[str, int]) -> None:
         """Print errors, except for browsers that close a connection early or are slow."""
-        if not isinstance(sys.exc_info()[1], (ConnectionError, TimeoutError)):
+        _, error, _ = sys.exc_info()
+        if not isinstance(error, (ConnectionError, TimeoutError)):
             super().handle_error(request, client_address)
 
 
@@ -134,46 +138,59 @@ class PageHandler(BaseHTTPRequestHandler):
             raise RequestRefused(HTTPStatus.NOT_FOUND, "no such page")
         if not dashboard.may_read_freely:
             self._check_token()
-        value = dashboard.run.view if self.path == "/status" else dashboard.run.incidents
-        return msgspec.json.encode(value)
+
+        if self.path == "/status":
+            return msgspec.json.encode(dashboard.run.view)
+        return msgspec.json.encode(dashboard.run.incidents)
 
     def _post(self) -> bytes:
         self._check_token()
         if self.path != "/hold":
             raise RequestRefused(HTTPStatus.NOT_FOUND, "no such action")
+
         length = self.headers.get("Content-Length", "")
         if not length.isdecimal() or int(length) > MAX_BODY_BYTES:
-            raise RequestRefused(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, f"a request has at most {MAX_BODY_BYTES} bytes")
+            message = f"the request must have a Content-Length of at most {MAX_BODY_BYTES} bytes"
+            raise RequestRefused(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, message)
+
         try:
-            wanted = msgspec.json.decode(self.rfile.read(int(length)), type=HoldRequest)
-            result = self.server.hold(wanted.node_id, wanted.kind, wanted.reason)
+            request = msgspec.json.decode(self.rfile.read(int(length)), type=HoldRequest)
+            result = self.server.hold(request.node_id, request.kind, request.reason)
         except (msgspec.MsgspecError, LmresError) as error:
             raise RequestRefused(HTTPStatus.BAD_REQUEST, str(error)) from error
         return msgspec.json.encode(result)
 
     def _check_token(self) -> None:
-        given = self.headers.get(TOKEN_HEADER, "")
-        if not hmac.compare_digest(given.encode(), self.server.token.encode()):
-            if given:
-                message = "wrong token: lmres dashboard has printed the right one"
+        token = self.headers.get(TOKEN_HEADER, "")
+        if not hmac.compare_digest(token.encode(), self.server.token.encode()):
+            if token:
+                message = "wrong token: use the token that lmres dashboard printed at startup"
             else:
-                message = "this needs the token"
+                message = "missing token: use the token that lmres dashboard printed at startup"
             raise RequestRefused(HTTPStatus.FORBIDDEN, message)
 
     def _answer(self) -> None:
         status = HTTPStatus.OK
         if self.path == "/":
-            kind = "text/html; charset=utf-8"
+            content_type = "text/html; charset=utf-8"
         else:
-            kind = "application/json"
+            content_type = "application/json"
+
         try:
             if self.server.may_read_freely and not is_address_or_localhost(self.headers.get("Host", "")):
-                raise RequestRefused(HTTPStatus.MISDIRECTED_REQUEST, "open this page as localhost or by its address")
-            body = self._get() if self.command == "GET" else self._post()
+                message = "host name not allowed: open this page via localhost or an IP address"
+                raise RequestRefused(HTTPStatus.MISDIRECTED_REQUEST, message)
+            if self.command == "GET":
+                body = self._get()
+            else:
+                body = self._post()
         except RequestRefused as refused:
-            status, kind, body = refused.status, "text/plain; charset=utf-8", refused.message.encode()
+            status = refused.status
+            content_type = "text/plain; charset=utf-8"
+            body = refused.message.encode()
+
         self.send_response(status)
-        self.send_header("Content-Type", kind)
+        self.send_header("Content-Type", content_type)
         self.send_header("Content-Length", str(len(body)))
         self.send_header("Content-Security-Policy", f"{content_policy()}; frame-ancestors 'none'")
         self.send_header("Cache-Control", "no-store")
@@ -184,7 +201,7 @@ class PageHandler(BaseHTTPRequestHandler):
         self.wfile.write(body)
 
     do_GET = _answer
-    do_POST = do_GET
+    do_POST = _answer
 
     def log_message(self, format: str, *args: object) -> None:
         """Print nothing: a page asks every second."""

@@ -14,27 +14,36 @@ from lmres.rendezvous.phases import PHASES
 
 def trace_of(run_id: str, incidents: Sequence[Incident]) -> dict[str, object]:
     """Return the content of a trace file."""
-    nodes = sorted({n.node_id for i in incidents for n in i.phases})
+    nodes = sorted({node.node_id for incident in incidents for node in incident.phases})
     rows = {node_id: number for number, node_id in enumerate(nodes, 2)}  # 1 would be called the main thread
-    names = [("process_name", f"run {run_id}", 0), *(("thread_name", node_id, row) for node_id, row in rows.items())]
-    events: list[object] = [{"ph": "M", "name": k, "pid": 1, "tid": row, "args": {"name": n}} for k, n, row in names]
+
+    events = [_metadata_event("process_name", f"run {run_id}", 0)]
+    for node_id, row in rows.items():
+        events.append(_metadata_event("thread_name", node_id, row))
     for incident in incidents:
         for node in incident.phases:
             events += _spans(incident, node, rows[node.node_id])
     return {"traceEvents": events, "displayTimeUnit": "ms"}
 
 
+def _metadata_event(kind: str, name: str, row: int) -> dict[str, object]:
+    return {"ph": "M", "name": kind, "pid": 1, "tid": row, "args": {"name": name}}
+
+
 def _spans(incident: Incident, node: NodePhases, row: int) -> Iterator[dict[str, object]]:
     """Yield the spans of one node. A phase that the node could not see is left out."""
-    spans = {name: node.phases.get(name) or 0.0 for name in PHASES if name != "total_s"}
-    planned_s = (incident.run_s if incident.run_s is not None else incident.time) or 0.0
-    at_s = planned_s - (spans["detect_s"] + spans["decide_s"])
+    durations_s = {name: node.phases.get(name) or 0.0 for name in PHASES if name != "total_s"}
+    if incident.run_s is not None:
+        plan_time_s = incident.run_s
+    else:
+        plan_time_s = incident.time or 0.0
+    cursor_s = plan_time_s - (durations_s["detect_s"] + durations_s["decide_s"])
 
-    def span(name: str, start_s: float, length_s: float, **args: object) -> dict[str, object]:
-        times = {"ts": round(start_s * 1e6), "dur": round(length_s * 1e6)}
+    def span(name: str, start_s: float, duration_s: float, **args: object) -> dict[str, object]:
+        times = {"ts": round(start_s * 1e6), "dur": round(duration_s * 1e6)}
         return {"ph": "X", "name": name, "cat": incident.failure_class, "pid": 1, "tid": row, **times, "args": args}
 
-    about: dict[str, object] = {
+    details: dict[str, object] = {
         "cause": incident.cause,
         "action": incident.action,
         "plan": incident.plan_id,
@@ -42,8 +51,8 @@ def _spans(incident: Incident, node: NodePhases, row: int) -> Iterator[dict[str,
         "level": node.level,
         "steps_lost": node.steps_lost,
     }
-    yield span(f"incident {incident.name}: {incident.kind}", at_s, sum(spans.values()), **about)
-    for name, length_s in spans.items():
-        if length_s > 0:
-            yield span(name.removesuffix("_s").replace("_", " "), at_s, length_s)
-        at_s += length_s
+    yield span(f"incident {incident.name}: {incident.kind}", cursor_s, sum(durations_s.values()), **details)
+    for name, duration_s in durations_s.items():
+        if duration_s > 0:
+            yield span(name.removesuffix("_s").replace("_", " "), cursor_s, duration_s)
+        cursor_s += duration_s
