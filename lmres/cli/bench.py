@@ -21,22 +21,37 @@ from lmres.policy.messages import shown
 from lmres.rendezvous.options import parse_endpoint
 from lmres.rendezvous.phases import PHASES
 
-HELP = "kill a worker and a node of a throw-away run, and time the recoveries"
+HELP = "kill a worker and a node of a temporary run, and time the recoveries"
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    add = parser.add_argument
-    limit = up_to(3600, "seconds")
-    add("--policy", metavar="FILE", type=file_to_read, help="policy of the run (default: all defaults)")
-    text = "worker, node, or both (default), in this order"
-    add("--faults", nargs="+", metavar="FAULT", default=list(FAULTS), choices=FAULTS, help=text)
-    add("--timeout", metavar="SECONDS", default=180.0, type=limit, help="limit for the whole benchmark (default: 180)")
-    add("--keep", metavar="FOLDER", help="keep logs and events in this new folder")
-    add = parser.add_argument_group("on several hosts (give the same values on each)").add_argument
-    add("--rdzv-endpoint", metavar="HOST:PORT", help="start one agent here, for a run with this endpoint")
-    add("--rdzv-id", metavar="RUN", default="lmres-bench", help="id of the throw-away run")
-    add("--node-id", metavar="NODE", help="name of this agent (default: from the host name)")
-    add("--nnodes", metavar="MIN:MAX", help="number of hosts (default: 2:3)")
+    parser.add_argument("--policy", metavar="FILE", type=file_to_read, help="policy file (default: the default policy)")
+    parser.add_argument(
+        "--faults",
+        nargs="+",
+        metavar="FAULT",
+        default=list(FAULTS),
+        choices=FAULTS,
+        help="what to kill: worker, node, or both in this order (default)",
+    )
+    parser.add_argument(
+        "--timeout",
+        metavar="SECONDS",
+        default=180.0,
+        type=up_to(3600, "seconds"),
+        help="time limit for the whole benchmark (default: 180)",
+    )
+    parser.add_argument("--keep", metavar="FOLDER", help="keep logs and events in this new folder")
+
+    multi_host = parser.add_argument_group("on several hosts (run the command on each host)")
+    multi_host.add_argument(
+        "--rdzv-endpoint", metavar="HOST:PORT", help="start one agent on this host, and join the run at this endpoint"
+    )
+    multi_host.add_argument(
+        "--rdzv-id", metavar="RUN", default="lmres-bench", help="id of the temporary run, the same on all hosts"
+    )
+    multi_host.add_argument("--node-id", metavar="NODE", help="id of this node (default: derived from the host name)")
+    multi_host.add_argument("--nnodes", metavar="MIN:MAX", help="number of hosts, the same on all hosts (default: 2:3)")
 
 
 def check(arguments: argparse.Namespace) -> None:
@@ -47,55 +62,85 @@ def check(arguments: argparse.Namespace) -> None:
     else:
         for option, value in (("--nnodes", arguments.nnodes), ("--node-id", arguments.node_id)):
             if value is not None:
-                raise ConfigError(f"{option}: works only with several hosts; give --rdzv-endpoint too")
+                raise ConfigError(f"{option}: works only with several hosts; also pass --rdzv-endpoint")
+
     arguments.nnodes = arguments.nnodes or "2:3"
-    nodes = re.fullmatch(r"([0-9]+):([0-9]+)", arguments.nnodes)
-    if nodes is None or not 2 <= int(nodes[1]) < int(nodes[2]):
+    node_range = re.fullmatch(r"(?P<min>[0-9]+):(?P<max>[0-9]+)", arguments.nnodes)
+    if node_range is None or not 2 <= int(node_range["min"]) < int(node_range["max"]):
         allowed = "MIN:MAX with MIN at least 2 and less than MAX"
         raise ConfigError(f"--nnodes: found {shown(arguments.nnodes)}; allowed: {allowed}")
 
 
 def render(results: dict[str, TimedRecovery], *, width: int) -> str:
     """Format a table with a row for each fault and agent."""
-    rows = [["fault", "slot", *(p.removesuffix("_s").replace("_", " ") for p in PHASES)]]
+    rows = []
     for fault, result in results.items():
-        rows += [[f"{fault} killed", str(a["slot"]), *(seconds(a[p]) for p in PHASES)] for a in result["agents"]]
-    lines = table(rows, width=width) if len(rows) > 1 else []
+        for agent in result["agents"]:
+            durations = [seconds(agent[phase]) for phase in PHASES]
+            rows.append([f"{fault} killed", str(agent["slot"]), *durations])
+
+    lines: list[str] = []
+    if rows:
+        phase_labels = [phase.removesuffix("_s").replace("_", " ") for phase in PHASES]
+        header = ["fault", "slot", *phase_labels]
+        lines += table([header, *rows], width=width)
+
     for fault, result in results.items():
         if result["step_s"] is not None:
             lines.append(f"{fault} killed: {result['step_s']:.2f} s to the next step")
         elif result["planted_here"]:
-            lines.append(f"{fault} killed here: the other hosts print the recovery")
-    return "\n".join(lines or ["no recovery was measured on this host"])
+            lines.append(f"{fault} killed here: see the output of the other hosts for the recovery time")
+
+    if not lines:
+        return "no recovery was measured on this host"
+    return "\n".join(lines)
 
 
 def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     check(arguments)
     faults = [fault for fault in FAULTS if fault in arguments.faults]
     if not output.json:
-        victims = " and a ".join(faults)
-        words = f"starting a throw-away run, then killing a {victims} of it; this takes about a minute"
-        print("\n".join(wrap(words, width=columns())), flush=True)
+        targets = " and a ".join(faults)
+        message = f"starting a temporary run, then killing a {targets}; this takes about a minute"
+        print("\n".join(wrap(message, width=columns())), flush=True)
+
     exit_on_signals()
-    end_s = time.monotonic() + arguments.timeout
-    joins = arguments.rdzv_endpoint is not None
-    results: dict[str, TimedRecovery] = {}
-    policy = "schema_version: 1\n" if arguments.policy is None else Path(arguments.policy).absolute()
-    with tempfile.TemporaryDirectory(prefix="lmres-bench-", ignore_cleanup_errors=True) as temporary:
-        folder = Path(temporary) if arguments.keep is None else new_folder("--keep", arguments.keep)
-        with Cluster(folder, nnodes=arguments.nnodes, endpoint=arguments.rdzv_endpoint or "", policy=policy) as cluster:
-            if joins:
-                cluster.run_id = arguments.rdzv_id
-                cluster.start("agent", conf={"node_id": arguments.node_id})
-            else:
-                cluster.form("a", "b", "c")
-            bench = Bench(cluster, end_s)
-            for generation, fault in enumerate(faults, 1):
-                results[fault] = bench.measure(fault, generation)
-                if not cluster.living():
-                    break
-            else:
-                time.sleep(QUIET_S if joins else 0)  # the other hosts may still read the events of the last recovery
-                bench.stop(len(faults) + 1)
+    deadline_s = time.monotonic() + arguments.timeout
+    with tempfile.TemporaryDirectory(prefix="lmres-bench-", ignore_cleanup_errors=True) as temporary_folder:
+        if arguments.keep is None:
+            folder = Path(temporary_folder)
+        else:
+            folder = new_folder("--keep", arguments.keep)
+        results = _measure_recoveries(arguments, faults, folder, deadline_s)
+
     output.emit({"nnodes": arguments.nnodes, "faults": results}, render(results, width=columns()))
     return 0
+
+
+def _measure_recoveries(
+    arguments: argparse.Namespace, faults: list[str], folder: Path, deadline_s: float
+) -> dict[str, TimedRecovery]:
+    """Start the agents of this host, inject the faults in order, and time each recovery."""
+    is_multi_host = arguments.rdzv_endpoint is not None
+    policy: str | Path = "schema_version: 1\n"
+    if arguments.policy is not None:
+        policy = Path(arguments.policy).absolute()
+
+    results: dict[str, TimedRecovery] = {}
+    with Cluster(folder, nnodes=arguments.nnodes, endpoint=arguments.rdzv_endpoint or "", policy=policy) as cluster:
+        if is_multi_host:
+            cluster.run_id = arguments.rdzv_id
+            cluster.start("agent", conf={"node_id": arguments.node_id})
+        else:
+            cluster.form("a", "b", "c")
+
+        bench = Bench(cluster, deadline_s)
+        for generation, fault in enumerate(faults, 1):
+            results[fault] = bench.measure(fault, generation)
+            if not cluster.living():
+                return results
+
+        if is_multi_host:
+            time.sleep(QUIET_S)  # the other hosts may still read the events of the last recovery
+        bench.stop(len(faults) + 1)
+    return results

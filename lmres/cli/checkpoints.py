@@ -19,106 +19,138 @@ from lmres.export.directory import Directory
 from lmres.export.running_job import RunningJob
 from lmres.export.steps import Checkpoints, KeptStep, choose, defaults, select, verify
 from lmres.export.target import ExportTarget
-from lmres.gemini.files.damage import REMEDIES, explain
+from lmres.gemini.files.damage import REMEDIES, Damage, explain
 from lmres.policy.paths import local_path
 from lmres.prefix.reports import local_runs
 from lmres.system.words import counted, first_few
 
-HELP = "list or verify the kept steps, or export one for torch"
+HELP = "list or verify the saved steps, or export one for plain PyTorch"
 DAMAGED = 1
 """The exit code of ``verify``."""
 _NUMBER = between(int, 0, 1e18)
-_WHERE_STEPS_ARE = "DIRECTORY is checkpoint.durable.directory as the policy has it, and --rdzv-id selects a run in it"
+_WHERE_STEPS_ARE = "DIRECTORY is the value of checkpoint.durable.directory, and --rdzv-id selects a run in it"
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    actions = parser.add_subparsers(title="actions", metavar="ACTION", required=True)
-    for name, act, about in (
-        ("list", _list, "show the steps that are kept"),
-        ("verify", _verify, f"read every byte: exit {DAMAGED} if something is damaged, or no step is complete"),
+    subparsers = parser.add_subparsers(title="actions", metavar="ACTION", required=True)
+    for name, action, description in (
+        ("list", _list, "list the saved steps"),
+        ("verify", _verify, f"verify all checksums; exit {DAMAGED} if a step is damaged or no step is complete"),
         ("export", _export, "write one step in a format that torch loads without lmres"),
     ):
-        action = actions.add_parser(name, help=about, description=about)
-        add = action.add_argument
-        text = "the durable directory or its URL, or the folder of a run or a step in it (default: a running job)"
-        add("directory", metavar="DIRECTORY", nargs="?", help=text)
-        if act is _export:
-            default = "the one that a new job would continue from"
+        subparser = subparsers.add_parser(name, help=description, description=description)
+        subparser.add_argument(
+            "directory",
+            metavar="DIRECTORY",
+            nargs="?",
+            help="path or URL of the checkpoint directory, or of a run or step in it (default: query a running job)",
+        )
+        if action is _export:
+            _add_export_options(subparser)
         else:
-            default = "all"
-        add("--step", type=_NUMBER, metavar="STEP", help=f"default: {default}")
-        if act is _export:
-            add("--to", metavar="PATH", required=True, help="a folder, or a file that ends in .safetensors")
-            text = "safetensors (default): the model; dcp: model and optimizer, for torch.distributed.checkpoint"
-            add("--format", choices=("safetensors", "dcp"), default="safetensors", help=text)
-            add("--model", metavar="NAME", help="which of several models, or 'all' (default: the trained one)")
-            add("--submodule", metavar="NAME", help="only this part of the model, with names as if it were all")
-            add("--rank", type=_NUMBER, metavar="RANK", help="take this rank's model, even if other ranks have another")
-            add("--overwrite", action="store_true", help="replace an earlier export at PATH")
-        add_run_options(action)
-        add_json_option(action)
-        action.set_defaults(action=act)
+            subparser.add_argument("--step", type=_NUMBER, metavar="STEP", help=f"step to {name} (default: all)")
+        add_run_options(subparser)
+        add_json_option(subparser)
+        subparser.set_defaults(action=action)
+
+
+def _add_export_options(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--step", type=_NUMBER, metavar="STEP", help="step to export (default: the step a new job would resume from)"
+    )
+    parser.add_argument("--to", metavar="PATH", required=True, help="output folder, or a .safetensors file")
+    parser.add_argument(
+        "--format",
+        choices=("safetensors", "dcp"),
+        default="safetensors",
+        help="safetensors (default): the model; dcp: model and optimizer, for torch.distributed.checkpoint",
+    )
+    parser.add_argument(
+        "--model", metavar="NAME", help="model to export if there are several, or 'all' (default: the trained model)"
+    )
+    parser.add_argument(
+        "--submodule", metavar="NAME", help="export only this submodule, with tensor names relative to it"
+    )
+    parser.add_argument(
+        "--rank", type=_NUMBER, metavar="RANK", help="export this rank's model, even if it differs between ranks"
+    )
+    parser.add_argument("--overwrite", action="store_true", help="replace an earlier export at PATH")
 
 
 def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     if arguments.directory is not None:
         directory = Directory(arguments.directory)
-        if found := directory.steps():
-            return _act(arguments, output, directory, found, arguments.rdzv_id)
+        all_steps = directory.steps()
+        if all_steps:
+            return _act(arguments, output, directory, all_steps, arguments.rdzv_id)
+
+        output_with_hint = replace(output, notes=[_WHERE_STEPS_ARE])
         try:
-            return _act(arguments, replace(output, notes=[_WHERE_STEPS_ARE]), directory, found, arguments.rdzv_id)
+            return _act(arguments, output_with_hint, directory, all_steps, arguments.rdzv_id)
         except ConfigError as error:
             raise ConfigError(f"{error}; {_WHERE_STEPS_ARE}") from error
-    if not (arguments.rdzv_endpoint or os.environ.get("PET_RDZV_ENDPOINT") or local_runs()):
-        raise ConfigError("no checkpoints selected: give DIRECTORY, or the --rdzv-endpoint of a running job")
+
+    endpoint = arguments.rdzv_endpoint or os.environ.get("PET_RDZV_ENDPOINT")
+    if not endpoint and not local_runs():
+        raise ConfigError("no checkpoints selected: pass DIRECTORY, or the --rdzv-endpoint of a running job")
+
     with closing(RunningJob(select_run(arguments), arguments.step)) as job:
         if arguments.action is _export:
             import_module("lmres.export.write")  # torch takes a while, for which no step need be held
-        return _act(arguments, replace(output, notes=job.notes), job, job.steps(), None)
+        return _act(arguments, replace(output, notes=job.notes), job, job.steps(), run_id=None)
 
 
 def _act(
     arguments: argparse.Namespace,
     output: CommandOutput,
     checkpoints: Checkpoints,
-    found: Sequence[KeptStep],
+    all_steps: Sequence[KeptStep],
     run_id: str | None,
 ) -> int:
-    number = None if arguments.action is _list else arguments.step  # the default is one of all steps
-    steps = select(found, where=checkpoints.where, run_id=run_id, number=number)
+    step_number = None if arguments.action is _list else arguments.step  # the default is one of all steps
+    steps = select(all_steps, where=checkpoints.where, run_id=run_id, number=step_number)
     return int(arguments.action(arguments, output, checkpoints, steps))
 
 
 def _list(
     arguments: argparse.Namespace, output: CommandOutput, checkpoints: Checkpoints, steps: Sequence[KeptStep]
 ) -> int:
-    first = defaults(steps)
-    every = steps
-    steps = select(steps, where=checkpoints.where, run_id=None, number=arguments.step)
-    facts = [{**_facts(step), "default": any(step is each for each in first)} for step in steps]
+    default_steps = defaults(steps)
+    listed_steps = select(steps, where=checkpoints.where, run_id=None, number=arguments.step)
+
+    entries = []
     rows = [["run", "step", "generation", "ranks", "size", "state"]]
-    for each in facts:
-        cells = (each["run_id"], each["step"], each["generation"], each["ranks"] or "-", size_text(each["bytes"]))
-        rows.append([*map(str, cells), ", ".join(_remarks(each))])
+    for step in listed_steps:
+        entry = _facts(step)
+        entry["default"] = any(step is default_step for default_step in default_steps)
+        entries.append(entry)
+        cells = (entry["run_id"], entry["step"], entry["generation"], entry["ranks"] or "-", size_text(entry["bytes"]))
+        rows.append([*map(str, cells), ", ".join(_remarks(entry))])
+
     lines = table(rows, width=columns(), shrink=(5,))
-    lines += [clean(explain(step.damaged, _instead(every, step.run_id, "complete"))) for step in steps if step.damaged]
-    if steps:
+    for step in listed_steps:
+        if step.damaged:
+            fallback = _instead(steps, step.run_id, "complete")
+            lines.append(clean(explain(step.damaged, fallback)))
+
+    if listed_steps:
         text = "\n".join(lines)
     else:
         text = f"{clean(checkpoints.where)} has no steps"
-    output.emit({"where": checkpoints.where, "steps": facts}, text)
+    output.emit({"where": checkpoints.where, "steps": entries}, text)
     return 0
 
 
-def _instead(steps: Sequence[KeptStep], run_id: str, good: str) -> str:
-    """Return which step of this run is left for a new job. ``good``: the word for a step that serves."""
-    own = [step for step in steps if step.run_id == run_id]
-    if any(damage.kind in ("newer", "forbidden") for step in own for damage in step.damaged):
-        return "A new job does not start"
-    first = defaults(own)
-    if first:
-        return f"The newest {good} step is {first[0].key.step}"
-    return f"No step is {good}"
+def _instead(steps: Sequence[KeptStep], run_id: str, adjective: str) -> str:
+    """Return which step of this run is left for a new job. ``adjective``: the word for a step that serves."""
+    run_steps = [step for step in steps if step.run_id == run_id]
+    if any(damage.kind in ("newer", "forbidden") for step in run_steps for damage in step.damaged):
+        return "A new job will refuse to start"
+
+    default_steps = defaults(run_steps)
+    if default_steps:
+        return f"The newest {adjective} step is {default_steps[0].key.step}"
+    return f"No step is {adjective}"
 
 
 def _facts(step: KeptStep) -> dict[str, Any]:
@@ -144,12 +176,12 @@ def _facts(step: KeptStep) -> dict[str, Any]:
 
 def _remarks(facts: dict[str, Any]) -> list[str]:
     if facts["missing_ranks"]:
-        lacks = f" (no rank {first_few(facts['missing_ranks'])})"
+        missing_ranks = f" (no rank {first_few(facts['missing_ranks'])})"
     else:
-        lacks = ""
-    said = {
+        missing_ranks = ""
+    labels = {
         "complete": facts["complete"],
-        f"incomplete{lacks}": not facts["complete"],
+        f"incomplete{missing_ranks}": not facts["complete"],
         "in memory": "memory" in facts["places"],
         "in files": len(facts["places"]) > 1,
         "damaged": facts["damaged"],
@@ -161,39 +193,54 @@ def _remarks(facts: dict[str, Any]) -> list[str]:
         "finished": facts["finished"],
         "default": facts["default"],
     }
-    return [text for text, holds in said.items() if holds]
+    return [label for label, applies in labels.items() if applies]
 
 
 def _verify(
     arguments: argparse.Namespace, output: CommandOutput, checkpoints: Checkpoints, steps: Sequence[KeptStep]
 ) -> int:
-    found = [(step, verify(checkpoints, step)) for step in steps]
-    if any(damaged for _, damaged in found):  # a job that runs removes its old steps
-        still = {(step.run_id, step.key) for step in checkpoints.steps()}
-        found = [(step, damaged) for step, damaged in found if not damaged or (step.run_id, step.key) in still]
+    results = [(step, verify(checkpoints, step)) for step in steps]
+    if any(damaged for _, damaged in results):  # a job that runs removes its old steps
+        remaining = {(step.run_id, step.key) for step in checkpoints.steps()}
+        results = [(step, damaged) for step, damaged in results if not damaged or (step.run_id, step.key) in remaining]
+
+    lines = _verification_lines(results, covers_all_steps=arguments.step is None)
+    has_complete_step = any(step.is_complete for step, _ in results)
+    if not has_complete_step:
+        lines.append(f"{checkpoints.where} has no complete step")
+
+    is_ok = has_complete_step and not any(damaged for _, damaged in results)
+    entries = [{**_facts(step), "damaged": list(map(asdict, damaged))} for step, damaged in results]
+    output.emit({"where": checkpoints.where, "ok": is_ok, "steps": entries}, "\n".join(map(clean, lines)))
+    return 0 if is_ok else DAMAGED
+
+
+def _verification_lines(results: Sequence[tuple[KeptStep, list[Damage]]], *, covers_all_steps: bool) -> list[str]:
+    """Format the result for each step, with a remedy if the step is damaged or its files are incomplete."""
+    checked_steps = []
+    for step, damaged in results:
+        usable_copies = () if damaged else step.copies
+        checked_steps.append(replace(step, damaged=tuple(damaged), copies=usable_copies))
+
     lines = []
-    checked = [replace(step, damaged=tuple(damaged), copies=() if damaged else step.copies) for step, damaged in found]
-    for step, damaged in found:
+    for step, damaged in results:
         if damaged:
             state = "DAMAGED"
         elif step.is_complete:
             state = "intact"
         else:
             state = f"incomplete: {step.lack}"
-        lines += [f"run {step.run_id}, {step.key}: {state}", *(f"  {each}" for each in damaged)]
+        lines.append(f"run {step.run_id}, {step.key}: {state}")
+        lines += [f"  {damage}" for damage in damaged]
+
         if damaged or (step.folder and not step.is_complete):
-            is_all = arguments.step is None
-            if is_all:
-                instead = _instead(checked, step.run_id, "intact")
+            if covers_all_steps:
+                fallback = _instead(checked_steps, step.run_id, "intact")
             else:
-                instead = "Without --step, all steps are verified"
-            lines.append(f"  {instead}. {damaged[0].remedy if damaged else REMEDIES['missing']}")
-    has_complete = any(step.is_complete for step, _ in found)
-    is_good = has_complete and not any(damaged for _, damaged in found)
-    lines += [] if has_complete else [f"{checkpoints.where} has no complete step"]
-    facts = [{**_facts(step), "damaged": list(map(asdict, damaged))} for step, damaged in found]
-    output.emit({"where": checkpoints.where, "ok": is_good, "steps": facts}, "\n".join(map(clean, lines)))
-    return 0 if is_good else DAMAGED
+                fallback = "Omit --step to verify all steps"
+            remedy = damaged[0].remedy if damaged else REMEDIES["missing"]
+            lines.append(f"  {fallback}. {remedy}")
+    return lines
 
 
 def _export(
@@ -201,30 +248,45 @@ def _export(
 ) -> int:
     path = Path(local_path(arguments.to, what="--to")).absolute()
     if isinstance(checkpoints, Directory | RunningJob) and checkpoints.contains(path):
-        raise ConfigError(f"--to {path} is in the folder of a run, where only the run may write: give another place")
+        raise ConfigError(f"--to {path} is in the folder of a run, where only the run may write; choose another path")
     target = ExportTarget(path, arguments.format, overwrite=arguments.overwrite)
     step, notes = choose(steps, where=checkpoints.where, is_named=arguments.rdzv_id is not None)
 
     from lmres.export.write import export  # imports torch
 
     # With an exception the unfinished files are removed.
-    before = signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
+    previous_handler = signal.signal(signal.SIGTERM, lambda signum, _: sys.exit(128 + signum))
     try:
         with checkpoints.source(step) as source:
-            done = export(
+            result = export(
                 source, target, model_name=arguments.model, submodule=arguments.submodule, rank=arguments.rank
             )
     except StateError as error:
-        hint = "Nothing is exported; 'lmres checkpoints verify' shows which steps are intact, and --step takes one"
-        damaged = verify(checkpoints, step) if step.folder else []
-        raise StateError(explain(damaged, hint) if damaged else f"{error}. {hint}") from error
+        hint = "Nothing was exported; find an intact step with 'lmres checkpoints verify', and select it with --step"
+        if step.folder:
+            damaged = verify(checkpoints, step)
+            if damaged:
+                raise StateError(explain(damaged, hint)) from error
+        raise StateError(f"{error}. {hint}") from error
     finally:
-        signal.signal(signal.SIGTERM, before)
-    notes += done.notes
-    facts = {"run_id": step.run_id, "step": step.key.step, "generation": step.key.origin}
-    size = f"{counted(done.tensors, 'tensor')}, {size_text(done.bytes)}"
-    what = f"{done.model}{' and its optimizer' * done.has_optimizer} ({size})"
-    lines = [f"run {step.run_id}, step {step.key.step}: {what} exported to {path}", *(f"note: {n}" for n in notes)]
-    facts |= {"to": str(path), "format": arguments.format, **asdict(done), "notes": notes}
-    output.emit(facts, "\n".join(map(clean, lines)))
+        signal.signal(signal.SIGTERM, previous_handler)
+
+    notes += result.notes
+    contents = result.model
+    if result.has_optimizer:
+        contents += " and its optimizer"
+    size = f"{counted(result.tensors, 'tensor')}, {size_text(result.bytes)}"
+    lines = [f"run {step.run_id}, step {step.key.step}: {contents} ({size}) exported to {path}"]
+    lines += [f"note: {note}" for note in notes]
+
+    report = {
+        "run_id": step.run_id,
+        "step": step.key.step,
+        "generation": step.key.origin,
+        "to": str(path),
+        "format": arguments.format,
+        **asdict(result),
+        "notes": notes,
+    }
+    output.emit(report, "\n".join(map(clean, lines)))
     return 0

@@ -23,10 +23,10 @@ def up_to(most: float, unit: str) -> Callable[[str], float]:
     """Return a type of argument: so many seconds or other units of time, more than 0 and at most ``most``."""
 
     def parse(text: str) -> float:
-        found = number(text, unit)
-        if found is not None and 0 < found <= most:
-            return found
-        allowed = f"{unit}, more than 0, at most {most:.0f}, or a time such as 90s or 2m"
+        value = number(text, unit)
+        if value is not None and 0 < value <= most:
+            return value
+        allowed = f"a number of {unit} above 0 and at most {most:.0f}, or a duration such as 90s or 2m"
         raise argparse.ArgumentTypeError(f"found {shown(text)}; allowed: {allowed}")
 
     return parse
@@ -36,12 +36,15 @@ def between(kind: type[float], least: float, most: float, unit: str | None = Non
     """Return a type of argument: a number in these limits. With a ``unit`` of time, also a duration such as 2m."""
 
     def parse(text: str) -> float:
-        found = whole_number(text, unit) if kind is int else number(text, unit)
-        if found is not None and least <= found <= most:
-            return found
-        also = " without a fraction" if kind is int else ""
-        also += f" ({unit}), or a time such as 90s or 2h" if unit else ""
-        raise argparse.ArgumentTypeError(f"found {shown(text)}; allowed: a number from {least:g} to {most:g}{also}")
+        value = whole_number(text, unit) if kind is int else number(text, unit)
+        if value is not None and least <= value <= most:
+            return value
+
+        noun = "an integer" if kind is int else "a number"
+        allowed = f"{noun} from {least:g} to {most:g}"
+        if unit:
+            allowed += f" ({unit}), or a duration such as 90s or 2h"
+        raise argparse.ArgumentTypeError(f"found {shown(text)}; allowed: {allowed}")
 
     return parse
 
@@ -57,7 +60,9 @@ def new_folder(option: str, given: str) -> Path:
     try:
         path.mkdir(parents=True)
     except OSError as error:
-        raise ConfigError(f"{option}: {shown(given)} can not be made: {error.strerror}; give a new folder") from error
+        raise ConfigError(
+            f"{option}: cannot create {shown(given)}: {error.strerror}; choose a writable path that does not exist yet"
+        ) from error
     return path
 
 
@@ -66,7 +71,7 @@ def write_file(option: str, path: str, text: str) -> None:
     try:
         Path(local_path(path, what=option)).write_text(text, encoding="utf-8")
     except OSError as error:
-        raise ConfigError(f"{option} {shown(path)}: can not be written ({error.strerror})") from error
+        raise ConfigError(f"{option} {shown(path)}: cannot be written ({error.strerror})") from error
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -80,14 +85,19 @@ class CommandOutput:
         """Print the result: ``value`` as JSON, or ``text``. Call it once in a command."""
         if self.notes is not None:
             notes = list(dict.fromkeys(self.notes))
-            own = value.get("notes")
-            value = {**value, "notes": own + notes if isinstance(own, list) else notes}
             text += "".join(f"\nnote: {clean(note)}" for note in notes)
+            result_notes = value.get("notes")
+            if isinstance(result_notes, list):
+                notes = result_notes + notes
+            value = {**value, "notes": notes}
+
         if self.json:
             text = json.dumps(value, indent=2, allow_nan=False)
+
         # A character that the terminal can not show must not end the command with a traceback.
         encoding = sys.stdout.encoding or "utf-8"
-        print(text.rstrip("\n").encode(encoding, "backslashreplace").decode(encoding), flush=True)
+        printable = text.rstrip("\n").encode(encoding, "backslashreplace").decode(encoding)
+        print(printable, flush=True)
 
 
 def add_json_option(parser: argparse.ArgumentParser) -> None:

@@ -15,27 +15,33 @@ HELP = "show a live view of a run as a web page on this host"
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    add = parser.add_argument
-    add("--host", default="127.0.0.1", help="address to listen on (default: 127.0.0.1, only this host can connect)")
-    add("--port", type=between(int, 0, 65535), default=8400, help="default: 8400; 0: any free port")
+    parser.add_argument(
+        "--host", default="127.0.0.1", help="address to listen on (default: 127.0.0.1, only this host can connect)"
+    )
+    parser.add_argument(
+        "--port",
+        type=between(int, 0, 65535),
+        default=8400,
+        help="port to listen on, or 0 for any free port (default: 8400)",
+    )
     add_run_options(parser)
 
 
 def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     run = select_run(arguments)
 
-    def hold(node_id: str, kind: Kind, reason: str | None) -> HoldResult:
+    def drain_or_readmit(node_id: str, kind: Kind, reason: str | None) -> HoldResult:
         with Observer(run) as observer:
             return hold_node(observer, node_id, kind, reason_or_command(reason or None, "dashboard"))
 
-    with LiveRun(run) as live, Dashboard(arguments.host, arguments.port, live, hold) as dashboard:
-        free = "Every user of this host can read the page. Only draining and readmitting nodes needs"
+    with LiveRun(run) as live, Dashboard(arguments.host, arguments.port, live, drain_or_readmit) as dashboard:
         if dashboard.may_read_freely:
-            text = free
+            access = "Any user on this host can view the page. Draining or readmitting nodes requires the URL's token."
         else:
-            text = "Reading the page, and draining and readmitting nodes, needs"
-        text = f"{dashboard.url}\n{text} the token in this address.\nCtrl-C ends the dashboard."
+            access = "Viewing the page and draining or readmitting nodes require the URL's token."
+        text = f"{dashboard.url}\n{access}\nPress Ctrl-C to stop the dashboard."
         output.emit({"url": dashboard.url, "token": dashboard.token}, text)
+
         with contextlib.suppress(KeyboardInterrupt):
             dashboard.serve_forever()
     return 0

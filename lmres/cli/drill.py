@@ -21,33 +21,46 @@ from lmres.errors import ConfigError, ExitCode
 from lmres.policy.load import on_this_host, read_policy
 from lmres.policy.schema import AUTO, Policy
 
-HELP = "cause faults in a throw-away run on this host, and check that it deals with them; exit 1 if it does not"
+HELP = "inject faults into a temporary run on this host, and check that it recovers; exit 1 if a check fails"
 MAX_LISTED = 10
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    add = parser.add_argument
-    minutes = up_to(100_000, "minutes")
-    add("campaign", metavar="CAMPAIGN", help=f"{', '.join(SHIPPED)}, or the path of a YAML file")
-    add("trace", metavar="FILE", nargs="?", help="trace for replay (default: the shipped one)")
-    add("--policy", metavar="FILE", help="policy of the run, in place of the campaign's")
-    add("--minutes", metavar="MINUTES", type=minutes, help="how long random or replayed faults are caused")
-    add("--seed", metavar="N", type=int, help="chooses the nodes that are hit, and random faults")
-    add("--keep", metavar="FOLDER", help="keep logs and events in this new folder")
+    parser.add_argument(
+        "campaign", metavar="CAMPAIGN", help=f"fault campaign: {', '.join(SHIPPED)}, or the path of a YAML file"
+    )
+    parser.add_argument("trace", metavar="FILE", nargs="?", help="fault trace to replay (default: the built-in trace)")
+    parser.add_argument("--policy", metavar="FILE", help="policy file to use instead of the campaign's policy")
+    parser.add_argument(
+        "--minutes",
+        metavar="MINUTES",
+        type=up_to(100_000, "minutes"),
+        help="how long to inject random or replayed faults",
+    )
+    parser.add_argument("--seed", metavar="N", type=int, help="seed for choosing the target nodes and random faults")
+    parser.add_argument("--keep", metavar="FOLDER", help="keep logs and events in this new folder")
 
 
 def chosen(arguments: argparse.Namespace) -> Campaign:
     """Return the campaign with the changes that the options make. Raises ConfigError."""
     campaign = load_campaign(arguments.campaign)
     if arguments.trace is not None and not campaign.replay:
-        raise ConfigError(f"a trace can only be given for replay, not for {arguments.campaign}")
+        raise ConfigError(
+            f"a trace can only be given for replay, not for campaign {arguments.campaign}; remove the FILE argument"
+        )
     if arguments.minutes is not None and campaign.faults:
-        raise ConfigError(f"--minutes: {arguments.campaign} has a list of faults; it ends after the last one")
-    changes = {"minutes": arguments.minutes, "seed": arguments.seed}
+        raise ConfigError(
+            f"--minutes: campaign {arguments.campaign} has a list of faults and ends after the last one; "
+            "remove this option"
+        )
+
+    options = {"minutes": arguments.minutes, "seed": arguments.seed}
+    overrides = {name: value for name, value in options.items() if value is not None}
     if arguments.policy is not None:
         policy = on_this_host(read_policy(arguments.policy), source=f"policy {arguments.policy}")
-        changes["policy"] = without_waiting(policy, campaign.policy)
-    campaign = replace(campaign, **{name: value for name, value in changes.items() if value is not None})
+        overrides["policy"] = without_waiting(policy, campaign.policy)
+    campaign = replace(campaign, **overrides)
+
     for problem in campaign.problems():
         raise ConfigError(f"{arguments.campaign}: {': '.join(problem)}")
     return campaign
@@ -67,110 +80,168 @@ def without_waiting(policy: Policy, own: Policy) -> Policy:
 
 def summary(bursts: Sequence[BurstScore], *, is_quorum: bool = False) -> list[list[str]]:
     """Return a table with a row for each kind of fault. Times are medians, apart from the longest and the pause."""
-    if is_quorum:
-        times = ("back s", "others stood s")
-    else:
-        times = ("next step s", "longest")
-    rows = [["fault", "times", "reported s", "class right", "place right", *times, "steps lost", ""]]
-    groups: dict[str, list[BurstScore]] = {}
+    bursts_by_kind: dict[str, list[BurstScore]] = {}
     for burst in bursts:
-        groups.setdefault(burst.faults[0].kind if len(burst.faults) == 1 else "several at once", []).append(burst)
-    for name, group in groups.items():
-        faults = [burst.faults[0] for burst in group if len(burst.faults) == 1]
-        reported = [fault.reported_s for fault in faults if fault.reported_s is not None]
-        steps = [burst.step_s for burst in group if burst.step_s is not None]
-        pauses = [burst.pause_s for burst in group if burst.pause_s is not None]
-        failed = sum(bool(burst.problems) for burst in group)
-        rights = _share([fault.class_right for fault in faults]), _share([fault.place_right for fault in faults])
-        reported_s, step_s = (seconds(median(values) if values else None) for values in (reported, steps))
-        longest_s = seconds(max(pauses if is_quorum else steps, default=None))
-        lost = str(sum(burst.steps_lost for burst in group))
-        result = f"{failed} FAILED" if failed else "ok"
-        rows.append([name, str(len(group)), reported_s, *rights, step_s, longest_s, lost, result])
+        if len(burst.faults) == 1:
+            bursts_by_kind.setdefault(burst.faults[0].kind, []).append(burst)
+        else:
+            bursts_by_kind.setdefault("several at once", []).append(burst)
+
+    if is_quorum:
+        time_labels = ("back s", "others stood s")
+    else:
+        time_labels = ("next step s", "longest")
+    rows = [["fault", "times", "reported s", "class right", "place right", *time_labels, "steps lost", ""]]
+    for kind, group in bursts_by_kind.items():
+        rows.append(_summary_row(kind, group, is_quorum=is_quorum))
     return rows
+
+
+def _summary_row(kind: str, bursts: Sequence[BurstScore], *, is_quorum: bool) -> list[str]:
+    single_faults = [burst.faults[0] for burst in bursts if len(burst.faults) == 1]
+    detection_times = [fault.reported_s for fault in single_faults if fault.reported_s is not None]
+    recovery_times = [burst.step_s for burst in bursts if burst.step_s is not None]
+    if is_quorum:
+        pauses = [burst.pause_s for burst in bursts if burst.pause_s is not None]
+        longest_s = max(pauses, default=None)
+    else:
+        longest_s = max(recovery_times, default=None)
+    num_failed = sum(1 for burst in bursts if burst.problems)
+
+    return [
+        kind,
+        str(len(bursts)),
+        _format_median(detection_times),
+        _share([fault.class_right for fault in single_faults]),
+        _share([fault.place_right for fault in single_faults]),
+        _format_median(recovery_times),
+        seconds(longest_s),
+        str(sum(burst.steps_lost for burst in bursts)),
+        f"{num_failed} FAILED" if num_failed else "ok",
+    ]
+
+
+def _format_median(times_s: Sequence[float]) -> str:
+    if not times_s:
+        return "-"
+    return seconds(median(times_s))
 
 
 def _share(values: Sequence[bool | None]) -> str:
     """Return how many are right. A fault that needs no report does not count."""
-    known = [value for value in values if value is not None]
-    return f"{sum(known)} of {len(known)}" if known else "-"
+    scored = [value for value in values if value is not None]
+    if not scored:
+        return "-"
+    return f"{scored.count(True)} of {len(scored)}"
 
 
 def totals(result: DrillResult) -> str:
     """Return what all faults have cost together. A right final state says nothing about that."""
-    bursts = result.bursts
-    lost = [burst.steps_lost for burst in result.bursts]
-    faults = sum(len(burst.faults) for burst in bursts)
-    pause_s = sum(burst.pause_s or 0.0 for burst in bursts)
+    steps_lost = [burst.steps_lost for burst in result.bursts]
+    num_faults = sum(len(burst.faults) for burst in result.bursts)
+    pause_s = sum(burst.pause_s or 0.0 for burst in result.bursts)
+    last_step = max((step.number for step in result.steps), default=0)
     return (
-        f"faults: {faults}; time without a step: {pause_s:.0f} s; steps made again: {sum(lost)} of "
-        f"{max((step.number for step in result.steps), default=0)}, at most {max(lost)} at once"
+        f"faults: {num_faults}; time without a step: {pause_s:.0f} s; "
+        f"steps made again: {sum(steps_lost)} of {last_step}, at most {max(steps_lost)} at once"
     )
 
 
 def render(result: DrillResult, effective: Effectiveness | None, *, width: int) -> str:
     """Format the result as text."""
-    rows = summary(result.bursts, is_quorum=result.is_quorum)
-    lines = ["", *table(rows, width=width), ""] if result.bursts else [""]
+    lines = [""]
+    if result.bursts:
+        lines += table(summary(result.bursts, is_quorum=result.is_quorum), width=width)
+        lines.append("")
+
     problems = [f"{burst.faults[0].kind}: {problem}" for burst in result.bursts for problem in burst.problems]
-    for title, texts in (("does not hold", [*problems, *result.problems]), ("not restored exactly", result.degraded)):
-        lines += [f"{title}:"] if texts else []
-        for text in texts[:MAX_LISTED]:
-            for number, line in enumerate(text.splitlines()):
-                lines += wrap(line, width=width, indent="    " if number else "  - ", hanging="    ")
-        lines += [f"  and {len(texts) - MAX_LISTED} more"] if len(texts) > MAX_LISTED else []
+    problems += result.problems
+    lines += _problem_lines("does not hold", problems, width)
+    lines += _problem_lines("not restored exactly", result.degraded, width)
+
     if result.digest is not None and not result.problems:
-        same = "the final state is the same as without faults"
         if result.is_quorum:
-            same = f"the replicas were equal at each of {result.steps[-1].number} steps"
-        lines.append(f"{same} (digest {result.digest})")
+            comparison = f"the replicas were equal at each of {result.steps[-1].number} steps"
+        else:
+            comparison = "the final state is the same as without faults"
+        lines.append(f"{comparison} (digest {result.digest})")
+
     if result.bursts and not result.is_quorum:
         lines += wrap(totals(result), width=width)
     if effective is not None:
         lines += wrap(
-            f"a fault costs {effective.lost_s_per_fault:.1f} s of training here; at the {effective.faults_per_day:.2f} "
-            f"faults a day of the trace, {effective.fraction:.3%} of the time would be training",
+            f"a fault costs {effective.lost_s_per_fault:.1f} s of training here; at the trace's rate of "
+            f"{effective.faults_per_day:.2f} faults a day, the goodput would be {effective.fraction:.3%}",
             width=width,
         )
-    lines.append("all expectations hold" if result.holds else "the drill FAILED")
+
+    if result.holds:
+        lines.append("all expectations hold")
+    else:
+        lines.append("the drill FAILED")
     return "\n".join(lines)
+
+
+def _problem_lines(title: str, problems: Sequence[str], width: int) -> list[str]:
+    """Format up to ``MAX_LISTED`` problems as a bulleted list below a title."""
+    if not problems:
+        return []
+
+    lines = [f"{title}:"]
+    for problem in problems[:MAX_LISTED]:
+        for index, line in enumerate(problem.splitlines()):
+            indent = "  - " if index == 0 else "    "
+            lines += wrap(line, width=width, indent=indent, hanging="    ")
+    if len(problems) > MAX_LISTED:
+        lines.append(f"  and {len(problems) - MAX_LISTED} more")
+    return lines
 
 
 def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     campaign = chosen(arguments)
     trace = read_trace(arguments.trace) if campaign.replay else ()
-    began_s = time.monotonic()
+    start_s = time.monotonic()
 
-    def say(text: str) -> None:
+    def print_progress(text: str) -> None:
         if not output.json:
-            print("\n".join(wrap(f"{time.monotonic() - began_s:6.1f} s  {text}", width=columns())), flush=True)
+            elapsed_s = time.monotonic() - start_s
+            print("\n".join(wrap(f"{elapsed_s:6.1f} s  {text}", width=columns())), flush=True)
 
     exit_on_signals()
-    keep = arguments.keep is not None
-    if keep:
+    keep_folder = arguments.keep is not None
+    if keep_folder:
         folder = new_folder("--keep", arguments.keep)
     else:
         folder = Path(tempfile.mkdtemp(prefix="lmres-drill-"))
+
     try:
-        say("starting a throw-away run on this host")
-        result = carry_out(campaign, due_faults(campaign, trace), folder, say)
-        keep = keep or not result.holds
+        print_progress("starting a temporary run on this host")
+        result = carry_out(campaign, due_faults(campaign, trace), folder, print_progress)
+        if not result.holds:
+            keep_folder = True
     finally:
-        if not keep:
+        if not keep_folder:
             shutil.rmtree(folder, ignore_errors=True)
+
+    effective = None
     if trace:
-        effective = effectiveness(result.bursts, result.steps, len(trace) / length_days(trace))
-    else:
-        effective = None
-    value = {
+        faults_per_day = len(trace) / length_days(trace)
+        effective = effectiveness(result.bursts, result.steps, faults_per_day)
+
+    report = {
         "holds": result.holds,
         "problems": result.problems,
         "faults": [asdict(burst) for burst in result.bursts],
         "degraded": result.degraded,
         "digest": result.digest,
         "effective": None if effective is None else asdict(effective),
-        "folder": str(folder) if keep else None,
+        "folder": str(folder) if keep_folder else None,
     }
     text = render(result, effective, width=columns())
-    output.emit(value, f"{text}\nlogs and events: {folder}" if keep else text)
-    return int(ExitCode.SUCCEEDED if result.holds else ExitCode.TRAINING_FAILED)
+    if keep_folder:
+        text += f"\nlogs and events: {folder}"
+    output.emit(report, text)
+
+    if result.holds:
+        return int(ExitCode.SUCCEEDED)
+    return int(ExitCode.TRAINING_FAILED)

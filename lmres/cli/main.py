@@ -85,27 +85,31 @@ class _AskVersion(argparse.Action):
 
 def build_parser() -> Parser:
     """Build the parser for all subcommands. It stores the chosen one in ``namespace.command``."""
-    parser = Parser("lmres", "Start, see and steer training runs that recover from failures by themselves.")
+    parser = Parser("lmres", "Launch, monitor and control fault-tolerant training runs.")
     add_json_option(parser)
     parser.add_argument("-V", "--version", action=_AskVersion, nargs=0, help="print the version of lmres")
+
     subparsers = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
     for command in COMMANDS:
-        child = subparsers.add_parser(command.name, help=command.help, description=command.help)
-        add_json_option(child)
-        command.configure(child)
-        child.set_defaults(command=command)
+        subparser = subparsers.add_parser(command.name, help=command.help, description=command.help)
+        add_json_option(subparser)
+        command.configure(subparser)
+        subparser.set_defaults(command=command)
     return parser
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command and return its exit code."""
-    argv = sys.argv[1:] if argv is None else argv
+    if argv is None:
+        argv = sys.argv[1:]
+
     output = CommandOutput(json="--json" in argv)
     try:
         arguments = build_parser().parse_args(argv)
         command: Command = arguments.command
         if command.name == "run":  # a --json in its command is not for lmres
-            output = CommandOutput(json="--json" in argv[: len(argv) - len(arguments.words)])
+            lmres_argv = argv[: len(argv) - len(arguments.wrapped_command)]
+            output = CommandOutput(json="--json" in lmres_argv)
         return command.execute(arguments, output)
     except _VersionAsked:
         output.emit({"lmres": __version__}, f"lmres {__version__}")
@@ -115,7 +119,8 @@ def main(argv: Sequence[str] | None = None) -> int:
             output.emit({"error": str(error), "exit_code": int(error.exit_code)}, "")
         else:
             # The message may quote data from other hosts.
-            print("lmres:", "\n".join(map(clean, str(error).split("\n"))), file=sys.stderr)
+            message = "\n".join(clean(line) for line in str(error).split("\n"))
+            print("lmres:", message, file=sys.stderr)
         return int(error.exit_code)
     except BrokenPipeError:
         # The reader (head, less) has closed the pipe. Python would report that again when it flushes at exit.

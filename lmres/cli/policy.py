@@ -8,14 +8,14 @@ from lmres.errors import ConfigError
 from lmres.policy.load import load_policy, unavailable
 from lmres.policy.schema import policy_digest, policy_schema, policy_to_dict, policy_to_yaml
 
-HELP = "show the effective policy, check a file, print the schema"
+HELP = "show the effective policy, validate a policy file, or print the policy schema"
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
     actions = parser.add_subparsers(title="actions", dest="action", metavar="ACTION", required=True)
-    show = actions.add_parser("show", help="print the effective policy: the file's fields, and defaults for the others")
-    show.add_argument("file", metavar="FILE", nargs="?", help="policy file (default: all defaults)")
-    check = actions.add_parser("check", help="check a file: exit 0 if valid, else 64 with a list of problems")
+    show = actions.add_parser("show", help="print the effective policy, with defaults for the fields that are not set")
+    show.add_argument("file", metavar="FILE", nargs="?", help="policy file (default: the default policy)")
+    check = actions.add_parser("check", help="check a policy file: exit 0 if valid, else 64 with a list of problems")
     check.add_argument("file", metavar="FILE", help="policy file")
     schema = actions.add_parser("schema", help="print the JSON Schema of a policy file")
     for action in (show, check, schema):
@@ -23,24 +23,39 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
-    notes: list[str] = []
     if arguments.action == "schema":
-        output.emit(policy_schema(), json.dumps(policy_schema(), indent=2))
+        schema = policy_schema()
+        output.emit(schema, json.dumps(schema, indent=2))
         return 0
     if arguments.action == "show":
-        policy = load_policy(arguments.file, notes.append)
-        output.emit(policy_to_dict(policy), "".join(f"# {note}\n" for note in notes) + policy_to_yaml(policy))
-        return 0
+        return _show(arguments.file, output)
+    return _check(arguments.file, output)
+
+
+def _show(path: str | None, output: CommandOutput) -> int:
+    notes: list[str] = []
+    policy = load_policy(path, notes.append)
+    comments = "".join(f"# {note}\n" for note in notes)
+    output.emit(policy_to_dict(policy), comments + policy_to_yaml(policy))
+    return 0
+
+
+def _check(path: str, output: CommandOutput) -> int:
+    notes: list[str] = []
     try:
-        policy = load_policy(arguments.file, notes.append)
+        policy = load_policy(path, notes.append)
         if problem := unavailable(policy):
-            raise ConfigError(f"policy {arguments.file}: agents refuse it: {problem}")
+            raise ConfigError(f"policy {path}: agents will refuse to start with it: {problem}")
     except ConfigError as error:
         if not output.json:
             raise
-        output.emit({"file": arguments.file, "valid": False, "error": str(error)}, "")
+        output.emit({"file": path, "valid": False, "error": str(error)}, "")
         return int(error.exit_code)
+
     digest = policy_digest(policy)
-    value = {"file": arguments.file, "valid": True, "digest": digest} | ({"notes": notes} if notes else {})
-    output.emit(value, "\n  ".join([f"policy {arguments.file}: valid (digest {digest[:12]})", *notes]))
+    report = {"file": path, "valid": True, "digest": digest}
+    if notes:
+        report["notes"] = notes
+    headline = f"policy {path}: valid (digest {digest[:12]})"
+    output.emit(report, "\n  ".join([headline, *notes]))
     return 0

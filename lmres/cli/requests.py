@@ -15,11 +15,11 @@ from lmres.observer.restarts import RehearsalResult, RollbackResult, rehearse, r
 from lmres.policy.messages import shown
 
 HELP = {
-    "drain": "take a node out of use until it is readmitted; a standby replaces it",
+    "drain": "take a node out of service until it is readmitted; a standby replaces it",
     "readmit": "allow a drained or quarantined node to be used again",
-    "rehearse": "restart the workers once, and repeat three steps to prove the resume; exit 1 unless it is exact",
-    "rollback": "take a run back to a kept step, and set its newest state aside; exit 1 unless it trains on from there",
-    "stop": "end a run and all its agents; its state goes to checkpoint.durable.directory, or is set aside in files",
+    "rehearse": "test the resume by restarting the workers once and repeating three steps; exit 1 unless it is exact",
+    "rollback": "roll a run back to a saved step, and set its newest state aside; exit 1 unless training resumes there",
+    "stop": "stop a run and all its agents; its state is saved to checkpoint.durable.directory, or set aside in files",
 }
 MAX_REASON_CHARS = 300
 
@@ -44,31 +44,56 @@ def reason_or_command(text: str | None, command: str) -> str:
 
 
 def configure(name: str, parser: argparse.ArgumentParser) -> None:
-    add = parser.add_argument
-    seconds = up_to(86_400, "seconds")
+    parse_seconds = up_to(86_400, "seconds")
     if name in ("drain", "readmit"):
-        add("node", metavar="NODE", help="node id, as shown by lmres status")
+        parser.add_argument("node", metavar="NODE", help="node id, as shown by lmres status")
     elif name == "stop":
-        text = "wait for the run to end (default: 60 s); exit 1 if it does not"
-        add("--wait", metavar="SECONDS", nargs="?", const=60.0, type=seconds, help=text)
-        text = "without a durable directory, drop the state instead of setting it aside"
-        add("--discard", action="store_true", help=text)
+        parser.add_argument(
+            "--wait",
+            metavar="SECONDS",
+            nargs="?",
+            const=60.0,
+            type=parse_seconds,
+            help="wait for the run to end (default: 60 s); exit 1 if it does not",
+        )
+        parser.add_argument(
+            "--discard",
+            action="store_true",
+            help="if checkpoint.durable.directory is not set, discard the training state instead of saving it to files",
+        )
     else:
         if name == "rollback":
-            add("step", metavar="STEP", type=between(int, 1, 10**15), help="a step that lmres checkpoints list shows")
-            text = "leave out the updates of the next N steps, also in later recoveries and jobs (default: 0)"
-            add("--skip", metavar="N", default=0, type=between(int, 0, 10**9), help=text)
-        text = "how long to wait for the result (default: 900 s)"
-        add("--wait", metavar="SECONDS", default=900.0, type=seconds, help=text)
-    add("--reason", metavar="TEXT", help="reason, shown by lmres status and in the logs")
+            parser.add_argument(
+                "step",
+                metavar="STEP",
+                type=between(int, 1, 10**15),
+                help="step to roll back to, as shown by lmres checkpoints list",
+            )
+            parser.add_argument(
+                "--skip",
+                metavar="N",
+                default=0,
+                type=between(int, 0, 10**9),
+                help="skip the optimizer updates of the next N steps, also in later recoveries and jobs (default: 0)",
+            )
+        parser.add_argument(
+            "--wait",
+            metavar="SECONDS",
+            default=900.0,
+            type=parse_seconds,
+            help="how long to wait for the result (default: 900 s)",
+        )
+
+    parser.add_argument("--reason", metavar="TEXT", help="reason, shown by lmres status and in the logs")
     add_run_options(parser)
 
 
 def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     name = arguments.command.name
-    has_succeeded = True
     run = select_run(arguments)
     reason = reason_or_command(arguments.reason, name)
+
+    has_succeeded = True
     result: HoldResult | StopResult | RehearsalResult | RollbackResult
     with Observer(run) as observer:
         if name == "rehearse":
@@ -81,9 +106,10 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
             result = stop_run(observer, reason, discard=arguments.discard)
             if arguments.wait is not None:
                 waited_s = wait_for_end(observer, arguments.wait)
-                message = f"{result.message}; all agents have left the run after {waited_s:.1f} s"
+                message = f"{result.message}; all agents left the run after {waited_s:.1f} s"
                 result = replace(result, ended=True, waited_s=round(waited_s, 3), message=message)
         else:
             result = hold_node(observer, arguments.node, name, reason)
+
     output.emit(asdict(result), "\n".join(wrap(result.message, width=columns())))
     return 0 if has_succeeded else 1

@@ -20,22 +20,46 @@ from lmres.prefix.scheduler import MAX_HOSTS, check_one_task
 from lmres.prefix.supervisor import Supervisor
 from lmres.rendezvous.options import encode_run_id
 
-HELP = "start a command, and protect the training that it launches; ends with the command's exit code"
+HELP = "run a training command with fault tolerance; returns the command's exit code"
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    add = parser.add_argument
-    add("--policy", metavar="FILE", help="default: all defaults")
-    text = "the run's name; a job with the same name continues (default: of the command, or of the scheduler's job)"
-    add("--id", metavar="NAME", help=text)
-    add("--standbys", metavar="N", type=between(int, 0, MAX_HOSTS), default=0, help="hold back N of the job's hosts")
-    add("--checkpoints", metavar="DIR", help="keep the state in this folder or bucket, which all hosts share")
-    text = "COMMAND is the worker: start it P times on each host. P may also be gpu, cpu or auto"
-    either = parser.add_mutually_exclusive_group().add_argument
-    either("--nproc-per-node", "--nproc_per_node", metavar="P", type=_workers, help=text)
-    either("--alone", action="store_true", help="COMMAND is the only worker, and finds no RANK in its environment")
-    add("--dry-run", action="store_true", help="start nothing, and print the torchrun command")
-    add("words", metavar="-- COMMAND", nargs=argparse.REMAINDER, help="as you would start it without lmres")
+    parser.add_argument("--policy", metavar="FILE", help="policy file (default: the default policy)")
+    parser.add_argument(
+        "--id",
+        metavar="NAME",
+        help="run id; a later job with the same id resumes the run (default: from the command or the scheduler's job)",
+    )
+    parser.add_argument(
+        "--standbys",
+        metavar="N",
+        type=between(int, 0, MAX_HOSTS),
+        default=0,
+        help="reserve N of the job's hosts as standbys that replace failed nodes",
+    )
+    parser.add_argument(
+        "--checkpoints", metavar="DIR", help="write checkpoints to this directory or bucket, shared by all hosts"
+    )
+
+    worker_options = parser.add_mutually_exclusive_group()
+    worker_options.add_argument(
+        "--nproc-per-node",
+        "--nproc_per_node",
+        metavar="P",
+        type=_workers,
+        help="run COMMAND as a worker, P times on each host; P may also be gpu, cpu or auto",
+    )
+    worker_options.add_argument(
+        "--alone", action="store_true", help="run COMMAND as the only worker, without RANK in its environment"
+    )
+
+    parser.add_argument("--dry-run", action="store_true", help="print the torchrun command without running it")
+    parser.add_argument(
+        "wrapped_command",
+        metavar="-- COMMAND",
+        nargs=argparse.REMAINDER,
+        help="the training command, as you would run it without lmres",
+    )
 
 
 def _workers(text: str) -> str:
@@ -45,34 +69,47 @@ def _workers(text: str) -> str:
 
 
 def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
-    words: list[str] = arguments.words[arguments.words[:1] == ["--"] :]
-    if not words or words[0].startswith("-"):
-        raise ConfigError("no command after --; the order is: lmres run --id NAME -- torchrun --standalone train.py")
+    command: list[str] = arguments.wrapped_command
+    if command[:1] == ["--"]:
+        command = command[1:]
+    if not command or command[0].startswith("-"):
+        raise ConfigError("no command after --; example: lmres run --id NAME -- torchrun --standalone train.py")
     if RUN_VARIABLE in os.environ or "LMRES_GENERATION" in os.environ:
-        raise ConfigError("this command runs below lmres already, so remove the second 'lmres run'")
+        raise ConfigError("this command is already running under lmres; remove the nested 'lmres run'")
+
     request = _request(arguments)
-    is_plain_python = Path(words[0]).name.startswith("python") and not launcher_in(words)[0]
+    launcher, _ = launcher_in(command)
+    is_plain_python = Path(command[0]).name.startswith("python") and not launcher
     if request.is_worker or (is_plain_python and not arguments.alone):  # several torchruns may share a host
         check_one_task(os.environ)
+
     if request.is_worker:
-        words = _as_worker(words, f"--nproc-per-node={arguments.nproc_per_node}")
+        command = _as_worker(command, f"--nproc-per-node={arguments.nproc_per_node}")
     elif arguments.alone:
-        words = _as_worker(words, "--standalone")
+        command = _as_worker(command, "--standalone")
         os.environ[ALONE_VARIABLE] = "1"
-    if not arguments.dry_run:
-        return Supervisor(request).run(words)
+
+    if arguments.dry_run:
+        _print_dry_run(request, command, output, is_alone=arguments.alone)
+        return 0
+    return Supervisor(request).run(command)
+
+
+def _print_dry_run(request: Request, command: Sequence[str], output: CommandOutput, *, is_alone: bool) -> None:
     from lmres.prefix.rewrite import dry_run
 
-    name, rest = launcher_in(words)
-    is_known = name in ("torchrun", "torch.distributed.run")
-    chosen, command = dry_run(request, rest if is_known else ["PROGRAM"])
-    if not is_known:
-        chosen += f". This is an example: PROGRAM, hosts and workers are known only when {shown(words[0])} launches"
-    command = f"{ALONE_VARIABLE}=1 " * arguments.alone + command
+    launcher, launcher_args = launcher_in(command)
+    if launcher in ("torchrun", "torch.distributed.run"):
+        summary, command_line = dry_run(request, launcher_args)
+    else:
+        summary, command_line = dry_run(request, ["PROGRAM"])
+        summary += f". This is an example: PROGRAM, hosts and workers are unknown until {shown(command[0])} runs"
+    if is_alone:
+        command_line = f"{ALONE_VARIABLE}=1 {command_line}"
+
     if not output.json:
-        print(f"lmres run: {chosen}", file=sys.stderr)
-    output.emit({"chosen": chosen, "command": command}, command)
-    return 0
+        print(f"lmres run: {summary}", file=sys.stderr)
+    output.emit({"chosen": summary, "command": command_line}, command_line)
 
 
 def _request(arguments: argparse.Namespace) -> Request:
@@ -81,35 +118,48 @@ def _request(arguments: argparse.Namespace) -> Request:
     checkpoints = arguments.checkpoints
     for option, value in (("--policy", policy), ("--checkpoints", checkpoints), ("--id", arguments.id)):
         if value is not None and not value.strip():
-            raise ConfigError(f"{option}: found nothing; is a variable of your script not set?")
+            raise ConfigError(f"{option}: the value is empty; check for an unset variable in your script")
     if policy is not None:
         load_policy(policy)
     if arguments.id is not None:
         encode_run_id(arguments.id)
+
+    if policy is not None:
+        policy = str(Path(local_path(policy, what="--policy", to_read=True)).absolute())
+    if checkpoints is not None:
+        checkpoints = escaped(directory(checkpoints, what="--checkpoints"))
     return Request(
-        policy=policy and str(Path(local_path(policy, what="--policy", to_read=True)).absolute()),
+        policy=policy,
         run_id=arguments.id,
         standbys=arguments.standbys,
-        checkpoints=checkpoints and escaped(directory(checkpoints, what="--checkpoints")),
+        checkpoints=checkpoints,
         is_worker=arguments.nproc_per_node is not None,
     )
 
 
-def _as_worker(words: Sequence[str], option: str) -> list[str]:
+def _as_worker(command: Sequence[str], option: str) -> list[str]:
     """Return the torchrun command that starts this worker. Workers start warm if it names their Python itself."""
-    if name := launcher_in(words)[0]:
-        if name.startswith(("torch", "accelerate")):
-            needless = "--nproc-per-node or --alone"
+    launcher, _ = launcher_in(command)
+    if launcher:
+        if launcher.startswith(("torch", "accelerate")):
+            remedy = "remove --nproc-per-node or --alone from the options of lmres run"
         else:
-            needless = name
-        raise ConfigError(f"the command is to be the worker, but {name} is a launcher; leave out {needless}")
-    found = shutil.which(words[0])
-    if found is None and words[0].endswith(".py") and Path(words[0]).is_file():
-        return torchrun_for(words, option)
-    if found is None:
-        raise ConfigError(f"the command {shown(words[0])} was not found; give a program, such as: python train.py")
-    program = list(words[2 if words[1:2] == ["-u"] else 1 :])
-    if re.fullmatch(r"python[0-9.]*", Path(found).name) and program and not re.match("-(?!m$)", program[0]):
-        os.environ["PYTHON_EXEC"] = str(Path(found).absolute())
-        return torchrun_for(program, option)
-    return torchrun_for(words, option, "--no-python")
+            remedy = f"remove {launcher} from the command"
+        raise ConfigError(f"expected a worker command, but {launcher} is a launcher; {remedy}")
+
+    program, *program_args = command
+    executable = shutil.which(program)
+    if executable is None:
+        if program.endswith(".py") and Path(program).is_file():
+            return torchrun_for(command, option)
+        raise ConfigError(f"the command {shown(program)} was not found; expected a command such as: python train.py")
+
+    if program_args[:1] == ["-u"]:
+        program_args = program_args[1:]
+    is_python = re.fullmatch(r"python[0-9.]*", Path(executable).name) is not None
+    if is_python and program_args:
+        has_interpreter_option = re.match("-(?!m$)", program_args[0]) is not None
+        if not has_interpreter_option:
+            os.environ["PYTHON_EXEC"] = str(Path(executable).absolute())
+            return torchrun_for(program_args, option)
+    return torchrun_for(command, option, "--no-python")

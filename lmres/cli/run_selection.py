@@ -13,46 +13,62 @@ from lmres.system.words import first_few
 
 def add_run_options(parser: argparse.ArgumentParser) -> None:
     """Add the options that select a run. ``select_run`` reads them."""
-    add = parser.add_argument_group("which run (as for torchrun; not needed on a host of lmres run)").add_argument
-    add("--rdzv-endpoint", metavar="HOST:PORT", help="default: PET_RDZV_ENDPOINT")
-    add("--rdzv-id", metavar="RUN", help="run id (default: PET_RDZV_ID, or 'none')")
-    add("--store-type", metavar="TYPE", help="default: store_type of --rdzv-conf, or tcp")
-    add("--rdzv-conf", metavar="CONF", help="only keys about the store are used (default: PET_RDZV_CONF)")
+    group = parser.add_argument_group("run selection (same as for torchrun; optional on a host that runs lmres run)")
+    group.add_argument("--rdzv-endpoint", metavar="HOST:PORT", help="rendezvous endpoint (default: PET_RDZV_ENDPOINT)")
+    group.add_argument("--rdzv-id", metavar="RUN", help="run id (default: PET_RDZV_ID, or 'none')")
+    group.add_argument("--store-type", metavar="TYPE", help="store type (default: store_type in --rdzv-conf, or tcp)")
+    group.add_argument(
+        "--rdzv-conf",
+        metavar="CONF",
+        help="rendezvous configuration; only the store settings are used (default: PET_RDZV_CONF)",
+    )
 
 
 def select_run(arguments: argparse.Namespace, env: Mapping[str, str] = os.environ) -> RunAddress:
     """Read the selected run from the arguments and the environment. Raises ConfigError for wrong values."""
     endpoint = arguments.rdzv_endpoint or env.get("PET_RDZV_ENDPOINT") or None
     run_id = given_run_id(arguments, env)
-    about_store = {key: value for key, value in given_conf(arguments, env).items() if key in STORE_KEYS}
-    if (run := _local_run(endpoint, run_id)) is not None:
-        endpoint = run.endpoint
-        run_id = run.run_id
-        about_store = run.conf | about_store
+    store_conf = {key: value for key, value in given_conf(arguments, env).items() if key in STORE_KEYS}
+
+    local_run = _local_run(endpoint, run_id)
+    if local_run is not None:
+        endpoint = local_run.endpoint
+        run_id = local_run.run_id
+        store_conf = local_run.conf | store_conf
     if not endpoint:
         raise ConfigError(
-            "no run selected, and no lmres run is running on this host: give --rdzv-endpoint, the same as for torchrun "
-            "(or set PET_RDZV_ENDPOINT). For a run that is over: lmres incidents --events FILE, as its log names it"
+            "no run selected, and no matching 'lmres run' is running on this host: pass the same --rdzv-endpoint as to "
+            "torchrun (or set PET_RDZV_ENDPOINT). For a run that has ended, use lmres incidents --events FILE with the "
+            "events file named in its log"
         )
+
     if arguments.store_type:
-        about_store["store_type"] = arguments.store_type
-    return RunAddress(endpoint, run_id or "none", about_store)  # torchrun's default
+        store_conf["store_type"] = arguments.store_type
+    return RunAddress(endpoint, run_id or "none", store_conf)  # torchrun's default
 
 
 def _local_run(endpoint: str | None, run_id: str | None) -> LocalRun | None:
     """Return the run of ``lmres run`` on this host that fits. Of several, it is the one started in this folder."""
     runs = [run for run in local_runs() if run_id in (None, run.run_id)]
     runs = [run for run in runs if endpoint in (None, run.endpoint, *run.endpoint.split(";"))]
-    for at, folder in enumerate(own_folders()):
-        runs = [run for run in runs if run.folders[at] == folder] or runs
-    if len(names := sorted({run.run_id for run in runs})) > 1:
-        raise ConfigError(f"this host has several runs: {first_few(names)}; choose one with --rdzv-id")
-    return runs[0] if runs else None
+    for index, folder in enumerate(own_folders()):
+        runs_in_folder = [run for run in runs if run.folders[index] == folder]
+        if runs_in_folder:
+            runs = runs_in_folder
+    if not runs:
+        return None
+
+    run_ids = sorted({run.run_id for run in runs})
+    if len(run_ids) > 1:
+        raise ConfigError(f"this host has several runs: {first_few(run_ids)}; choose one with --rdzv-id")
+    return runs[0]
 
 
 def given_conf(arguments: argparse.Namespace, environ: Mapping[str, str]) -> Mapping[str, str]:
     """Return the keys of ``--rdzv-conf``."""
-    return split_conf(environ.get("PET_RDZV_CONF", "") if arguments.rdzv_conf is None else arguments.rdzv_conf)
+    if arguments.rdzv_conf is not None:
+        return split_conf(arguments.rdzv_conf)
+    return split_conf(environ.get("PET_RDZV_CONF", ""))
 
 
 def given_run_id(arguments: argparse.Namespace, environ: Mapping[str, str]) -> str | None:

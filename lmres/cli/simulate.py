@@ -24,7 +24,7 @@ from lmres.policy.load import read_policy
 from lmres.policy.messages import nearest_name, shown
 from lmres.system.words import counted
 
-HELP = "play a planned run: how many standbys it needs, which intervals, and what goodput it gets"
+HELP = "simulate a planned run to estimate its goodput, and recommend standbys and checkpoint intervals"
 MAX_NODES = 100_000
 LEAST_RUNS = 10
 MOST_RUNS = 200
@@ -42,47 +42,90 @@ HIGHEST = 3.0
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    count = between(int, 0, MAX_NODES)
-    amount = between(float, 0.001, 1e6)
-    seconds = between(float, 0.001, 1e6, "seconds")
-    hours = between(float, 0.001, 1e6, "hours")
-    add = parser.add_argument
-    source = parser.add_mutually_exclusive_group()
-    add("--nodes", required=True, type=between(int, 1, MAX_NODES), help="number of nodes that train")
-    add("--days", default=30.0, type=between(float, 0.01, 3650, "days"), help="length of the run (default: 30)")
-    text = f"{', '.join(RATES)} or KIND=FAULTS_PER_NODE_AND_DAY; later ones replace earlier ones (default: llama3)"
-    source.add_argument("--rates", nargs="+", metavar="RATE", default=["llama3"], help=text)
-    text = "take rates and restart time from this run"
-    source.add_argument("--events", nargs="+", metavar="STATE_DIR", type=file_to_read, help=text)
-    add("--repair-hours", default=REPAIR_S / 3600, type=hours, help="mean time of a host's repair (default: 132)")
-    add("--step-s", default=5.0, type=seconds, help="time of an optimizer step (default: 5)")
-    add("--state-gib", default=4.0, type=amount, help="training state of one worker (default: 4)")
-    add("--restart-s", type=seconds, help="from the detection of a fault to the next step (default: by --state-gib)")
-    text = "how much longer the restart of a plain job takes, for the comparison (default: 600)"
-    add("--requeue-s", default=REQUEUE_S, type=seconds, help=text)
-    text = "take the restart time from this output of 'lmres bench --json'"
-    add("--bench", metavar="FILE", type=file_to_read, help=text)
-    add("--replica-nodes", default=0, type=count, help="nodes in one replica of the model, to compare quorum mode")
-    add("--standbys", nargs="+", metavar="N", type=count, default=[], help="compare only these numbers of standbys")
-    add("--policy", metavar="FILE", help="policy of the run (default: all defaults)")
-    add("--seed", default=0, type=int, help="seed of the first random run (default: 0)")
-    add("--plot", metavar="FILE.svg", help="draw where the time of all hosts goes")
+    parse_count = between(int, 0, MAX_NODES)
+    parse_seconds = between(float, 0.001, 1e6, "seconds")
+
+    parser.add_argument("--nodes", required=True, type=between(int, 1, MAX_NODES), help="number of training nodes")
+    parser.add_argument(
+        "--days", default=30.0, type=between(float, 0.01, 3650, "days"), help="length of the run (default: 30)"
+    )
+
+    rate_source = parser.add_mutually_exclusive_group()
+    rate_source.add_argument(
+        "--rates",
+        nargs="+",
+        metavar="RATE",
+        default=["llama3"],
+        help=f"failure rates: {', '.join(RATES)} or KIND=FAULTS_PER_NODE_AND_DAY; "
+        "later values override earlier ones (default: llama3)",
+    )
+    rate_source.add_argument(
+        "--events",
+        nargs="+",
+        metavar="STATE_DIR",
+        type=file_to_read,
+        help="estimate the failure rates and the restart time from the events of a real run",
+    )
+
+    parser.add_argument(
+        "--repair-hours",
+        default=REPAIR_S / 3600,
+        type=between(float, 0.001, 1e6, "hours"),
+        help="mean time to repair a host (default: 132)",
+    )
+    parser.add_argument("--step-s", default=5.0, type=parse_seconds, help="seconds per optimizer step (default: 5)")
+    parser.add_argument(
+        "--state-gib",
+        default=4.0,
+        type=between(float, 0.001, 1e6),
+        help="size of the training state per worker, in GiB (default: 4)",
+    )
+    parser.add_argument(
+        "--restart-s",
+        type=parse_seconds,
+        help="seconds from the detection of a fault to the next step (default: estimated from --state-gib)",
+    )
+    parser.add_argument(
+        "--requeue-s",
+        default=REQUEUE_S,
+        type=parse_seconds,
+        help="additional seconds that a job without lmres needs to restart, for comparison (default: 600)",
+    )
+    parser.add_argument(
+        "--bench",
+        metavar="FILE",
+        type=file_to_read,
+        help="read the restart time from the saved output of 'lmres bench --json'",
+    )
+    parser.add_argument(
+        "--replica-nodes",
+        default=0,
+        type=parse_count,
+        help="nodes per replica group; adds quorum mode to the comparison",
+    )
+    parser.add_argument(
+        "--standbys", nargs="+", metavar="N", type=parse_count, default=[], help="compare only these standby counts"
+    )
+    parser.add_argument("--policy", metavar="FILE", help="policy file (default: the default policy)")
+    parser.add_argument("--seed", default=0, type=int, help="random seed of the first simulated run (default: 0)")
+    parser.add_argument("--plot", metavar="FILE.svg", help="write a chart of the host time that is not spent training")
 
 
 def parse_rates(words: Sequence[str]) -> dict[str, float]:
     """Return the rates by kind. Raises ConfigError."""
     rates: dict[str, float] = {}
-    for word in words:
-        kind, is_pair, value = word.partition("=")
-        if not is_pair and word in RATES:
-            rates |= RATES[word]
-        elif is_pair and kind in KINDS:
+    for spec in words:
+        kind, separator, value = spec.partition("=")
+        if not separator and spec in RATES:
+            rates |= RATES[spec]
+        elif separator and kind in KINDS:
             try:
                 rates[kind] = between(float, 0, 1000)(value)
             except argparse.ArgumentTypeError as error:
                 raise ConfigError(f"--rates {kind}: {error}") from error
         else:
-            raise ConfigError(f"--rates: unknown {shown(word)}; {nearest_name(kind, KINDS if is_pair else RATES)}")
+            valid_names = KINDS if separator else RATES
+            raise ConfigError(f"--rates: unknown {shown(spec)}; {nearest_name(kind, valid_names)}")
     return rates
 
 
@@ -104,62 +147,88 @@ class _Bench(msgspec.Struct):
 def _bench_restart_s(path: str) -> float | None:
     """Return the restart time in this file, None if it has none. Raises ConfigError."""
     try:
-        found = msgspec.json.decode(Path(path).read_bytes(), type=_Bench)
+        report = msgspec.json.decode(Path(path).read_bytes(), type=_Bench)
     except OSError as error:
-        raise ConfigError(f"--bench {path}: can not be read ({error.strerror})") from error
+        raise ConfigError(f"--bench {path}: cannot be read ({error.strerror})") from error
     except msgspec.MsgspecError as error:
         raise ConfigError(f"--bench {path}: expected the output of 'lmres bench --json' ({error})") from error
-    return restart_s(msgspec.to_builtins(r) for killed in found.faults.values() for r in killed.agents)
+    return restart_s(msgspec.to_builtins(recovery) for fault in report.faults.values() for recovery in fault.agents)
 
 
 def _drawing(arguments: argparse.Namespace, rates: Mapping[str, float]) -> Callable[[int], list[list[Fault]]]:
     """Return a function that gives the faults of so many hosts in each of the random runs. Raises ConfigError."""
+    days = arguments.days
     trace = read_trace() if "trace" in arguments.rates else ()
-    per_node = sum(rate for kind, rate in rates.items() if kind != "run_lost") + len(trace) / SERVERS / DAYS
-    faults = 1 + per_node * arguments.nodes * arguments.days
-    runs = round(min(MOST_RUNS, max(LEAST_RUNS, FAULTS / faults)))
-    if runs * faults > MAX_FAULTS:
-        raise ConfigError(f"--days: found {arguments.days:g}, with {faults:.2g} faults; give fewer days")
+    trace_rate = len(trace) / SERVERS / DAYS
+    rate_per_node = sum(rate for kind, rate in rates.items() if kind != "run_lost") + trace_rate
+    faults_per_run = 1 + rate_per_node * arguments.nodes * days
+    num_runs = round(min(MOST_RUNS, max(LEAST_RUNS, FAULTS / faults_per_run)))
+    if num_runs * faults_per_run > MAX_FAULTS:
+        raise ConfigError(
+            f"--days: found {days:g}, which gives {faults_per_run:.2g} faults, too many to simulate; use fewer days"
+        )
 
-    def draw(hosts: int) -> list[list[Fault]]:
-        found = []
-        for number in range(runs):
-            days = arguments.days
-            random = Random(arguments.seed + number)
-            drawn_faults = drawn(rates, repair_s=3600 * arguments.repair_hours, hosts=hosts, days=days, random=random)
-            drawn_faults += replayed(trace, hosts=hosts, days=days, random=random)
-            found.append(sorted(drawn_faults, key=lambda fault: fault.at_s))
-        return found
+    def sample_faults(hosts: int) -> list[list[Fault]]:
+        faults_by_run = []
+        for run_index in range(num_runs):
+            random = Random(arguments.seed + run_index)
+            faults = drawn(rates, repair_s=3600 * arguments.repair_hours, hosts=hosts, days=days, random=random)
+            faults += replayed(trace, hosts=hosts, days=days, random=random)
+            faults_by_run.append(sorted(faults, key=lambda fault: fault.at_s))
+        return faults_by_run
 
-    return draw
+    return sample_faults
 
 
-def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
-    if arguments.plot and not arguments.plot.endswith(".svg"):
-        raise ConfigError(f"--plot: found {shown(arguments.plot)}; give a file that ends in .svg")
-    rates = parse_rates(arguments.rates)
-    restart = arguments.restart_s
-    if arguments.events:
-        known, span_s = measured(read_events(arguments.events)[0])
-        rates = RUN_LOST | known
-        restart = restart or span_s
-    starts_s = (_bench_restart_s(arguments.bench) if arguments.bench else None) or RESTART_S
-    run = PlannedRun(
+def _build_planned_run(
+    arguments: argparse.Namespace, rates: Mapping[str, float], measured_restart_s: float | None
+) -> PlannedRun:
+    """Describe the run to simulate. Its restart time is the given one, else the measured one, else an estimate."""
+    startup_s = RESTART_S
+    if arguments.bench:
+        startup_s = _bench_restart_s(arguments.bench) or RESTART_S
+    estimated_restart_s = startup_s + RESTORE_S_PER_GIB * arguments.state_gib
+
+    run_loss_interval_s = math.inf
+    if rates.get("run_lost"):
+        run_loss_interval_s = DAY_S / rates["run_lost"]
+
+    replicas = 0
+    if arguments.replica_nodes:
+        replicas = arguments.nodes // arguments.replica_nodes
+
+    return PlannedRun(
         nodes=arguments.nodes,
         days=arguments.days,
         step_s=arguments.step_s,
         state_gib=arguments.state_gib,
-        restart_s=restart or starts_s + RESTORE_S_PER_GIB * arguments.state_gib,
-        lost_s=DAY_S / rates["run_lost"] if rates.get("run_lost") else math.inf,
+        restart_s=arguments.restart_s or measured_restart_s or estimated_restart_s,
+        lost_s=run_loss_interval_s,
         policy=read_policy(arguments.policy),
-        replicas=arguments.nodes // arguments.replica_nodes if arguments.replica_nodes else 0,
+        replicas=replicas,
         requeue_s=arguments.requeue_s,
     )
+
+
+def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
+    if arguments.plot and not arguments.plot.endswith(".svg"):
+        raise ConfigError(f"--plot: found {shown(arguments.plot)}; expected a file name that ends in .svg")
+
+    rates = parse_rates(arguments.rates)
+    measured_restart_s = None
+    if arguments.events:
+        events, _ = read_events(arguments.events)
+        measured_rates, measured_restart_s = measured(events)
+        del events  # The events can be large, and the simulation does not need them.
+        rates = RUN_LOST | measured_rates
+
+    run = _build_planned_run(arguments, rates, measured_restart_s)
     advice = advise(run, _drawing(arguments, rates), arguments.standbys)
+
     if arguments.plot:
         write_file("--plot", arguments.plot, _plot(run, advice))
-    plain = {"restart_s": run.restart_s, "rates": rates, **msgspec.to_builtins(advice)}
-    output.emit(plain, render(run, advice, width=columns()))
+    report = {"restart_s": run.restart_s, "rates": rates, **msgspec.to_builtins(advice)}
+    output.emit(report, render(run, advice, width=columns()))
     return 0
 
 
@@ -171,42 +240,55 @@ def _percent(share: float) -> str:
 
 def _losses(row: Played) -> dict[str, float]:
     """Return the lost time of the run by source, if it can be seen at all."""
-    return {source: share for source, share in row.lost.items() if share >= 0.00005}
+    return {cause: fraction for cause, fraction in row.lost.items() if fraction >= 0.00005}
 
 
 def render(run: PlannedRun, advice: Advice, *, width: int) -> str:
     """Format the recommendation, a row for each number of standbys, and where the time goes."""
-    best = advice.best
-    span = f"{_percent(advice.best.low)} to {_percent(advice.best.high)}"
-    if advice.durable_steps:
-        files = f"checkpoint.durable.interval_steps: {advice.durable_steps}"
-    else:
-        files = "no files"
-    head = (
-        f"Keep {counted(best.standbys, 'standby')} for {counted(run.nodes, 'node')}, with mode: {best.mode}, "
-        f"checkpoint.interval_steps: {advice.capture_steps or 'auto'} and {files}. Expect a goodput of "
-        f"{_percent(best.goodput)}: nine of ten runs of {counted(run.days, 'day')} get {span}."
-    )
     rows = [["standbys", "mode", "goodput", "bad run", "work of all hosts", "waits for a standby", "run ends"]]
     for row in advice.rows:
-        number = f"{row.standbys}{' *' if row is best else ''}"
-        waits = row.lost["no standby"] * run.days * 24
-        shares = map(_percent, (row.goodput, row.low, row.work))
-        rows.append([number, row.mode, *shares, f"{waits:.1f} h", f"{row.ends:.1f}"])
-    lost = ", ".join(f"{source} {_percent(share)}" for source, share in _losses(best).items())
-    plain = advice.plain
-    notes = (
-        "* With this number, all hosts together do the most work in a bad run. One run in twenty is worse than that.",
-        f"Lost on average with {counted(best.standbys, 'standby')}: {lost or 'nothing'}.",
-        f"Without the waits for hosts, protection and failures cost {100 * advice.cost:.2f} %, with a snapshot "
-        f"every {duration_text(advice.interval_s)}. A plain job with the same spare hosts loses "
-        f"{100 * plain.cost:.2f} %, with a checkpoint every {duration_text(plain.interval_s)}.",
+        standbys = str(row.standbys)
+        if row is advice.best:
+            standbys += " *"
+        waiting_hours = row.lost["no standby"] * run.days * 24
+        percentages = map(_percent, (row.goodput, row.low, row.work))
+        rows.append([standbys, row.mode, *percentages, f"{waiting_hours:.1f} h", f"{row.ends:.1f}"])
+
+    lines = wrap(_format_recommendation(run, advice), width=width)
+    lines += ["", *table(rows, width=width), ""]
+    for footnote in _format_footnotes(run, advice):
+        lines += wrap(footnote, width=width)
+    return "\n".join(lines)
+
+
+def _format_recommendation(run: PlannedRun, advice: Advice) -> str:
+    best = advice.best
+    goodput_range = f"{_percent(best.low)} to {_percent(best.high)}"
+    if advice.durable_steps:
+        checkpoints = f"checkpoint.durable.interval_steps: {advice.durable_steps}"
+    else:
+        checkpoints = "no checkpoint files"
+    return (
+        f"Keep {counted(best.standbys, 'standby')} for {counted(run.nodes, 'node')}, with mode: {best.mode}, "
+        f"checkpoint.interval_steps: {advice.capture_steps or 'auto'} and {checkpoints}. Expect a goodput of "
+        f"{_percent(best.goodput)}: nine of ten runs of {counted(run.days, 'day')} get {goodput_range}."
+    )
+
+
+def _format_footnotes(run: PlannedRun, advice: Advice) -> list[str]:
+    best = advice.best
+    baseline = advice.plain
+    lost_time = ", ".join(f"{cause} {_percent(fraction)}" for cause, fraction in _losses(best).items())
+    return [
+        "* Recommended: this number maximizes the useful work of all hosts in a bad run (5th percentile).",
+        f"Lost on average with {counted(best.standbys, 'standby')}: {lost_time or 'nothing'}.",
+        f"Excluding waits for hosts, overhead and failures cost {100 * advice.cost:.2f} %, with a snapshot "
+        f"every {duration_text(advice.interval_s)}. A plain job (without lmres) with the same spare hosts loses "
+        f"{100 * baseline.cost:.2f} %, with a checkpoint every {duration_text(baseline.interval_s)}.",
         f"Assumed: {advice.faults_per_day:.3g} faults a day, steps of {run.step_s:g} s, {run.state_gib:g} GiB of state "
         f"for each worker, restarts of {run.restart_s:.3g} s, {advice.snapshot_s:.2g} s for a snapshot. The plain job "
-        f"waits {plain.write_s:.3g} s for a checkpoint, and {run.requeue_s:g} s more for a restart.",
-    )
-    below = [line for text in notes for line in wrap(text, width=width)]
-    return "\n".join([*wrap(head, width=width), "", *table(rows, width=width), "", *below])
+        f"waits {baseline.write_s:.3g} s for a checkpoint, and {run.requeue_s:g} s more for a restart.",
+    ]
 
 
 # -- the picture: stacked bars as SVG, which any browser shows --------------------------------------------------------
@@ -214,40 +296,54 @@ def render(run: PlannedRun, advice: Advice, *, width: int) -> str:
 
 def _plot(run: PlannedRun, advice: Advice) -> str:
     """Draw a bar for each number of standbys. Above each is its sum in percent, with an arrow if the bar is cut."""
-    found = []
-    for row in advice.rows:
-        active = run.nodes / (run.nodes + row.standbys)
-        found.append({"idle standbys": 1 - active, **{name: active * share for name, share in _losses(row).items()}})
-    sources = list(dict.fromkeys(source for parts in found for source in parts))
-    colors = dict(zip(sources, COLORS, strict=False))
-    totals = [sum(parts.values()) for parts in found]
-    top = min(max(totals), HIGHEST * min(totals)) or 1.0
-    width = LEFT + STEP * len(found) + 190
+    bars = [_unused_host_time(run, row) for row in advice.rows]
+    causes = list(dict.fromkeys(cause for bar in bars for cause in bar))
+    colors = dict(zip(causes, COLORS, strict=False))
+    totals = [sum(bar.values()) for bar in bars]
+    axis_max = min(max(totals), HIGHEST * min(totals)) or 1.0
+    bars_width = STEP * len(bars)
     bottom = TOP + HEIGHT
-    lines = [_text(LEFT, 24, f"Time of all hosts that is not used for training, {counted(run.nodes, 'node')}", size=15)]
-    for number, (row, parts, total) in enumerate(zip(advice.rows, found, totals, strict=True)):
-        x = LEFT + STEP * number
+
+    title = f"Time of all hosts that is not used for training, {counted(run.nodes, 'node')}"
+    elements = [_text(LEFT, 24, title, size=15)]
+
+    for index, (row, bar, total) in enumerate(zip(advice.rows, bars, totals, strict=True)):
+        x = LEFT + STEP * index
         y = float(bottom)
-        weight = "bold" if row is advice.best else "normal"
-        for source, share in parts.items():
-            height = min(HEIGHT * share / top, y - TOP)
+        for cause, fraction in bar.items():
+            height = min(HEIGHT * fraction / axis_max, y - TOP)
             y -= height
-            lines.append(f'<rect x="{x}" y="{y:.1f}" width="46" height="{height:.1f}" fill="{colors[source]}"/>')
-        more = " ↑" if total > top * 1.001 else ""
-        lines.append(_text(x + 23, y - 6, f"{100 * total:.1f} %{more}", weight=weight, anchor="middle"))
-        lines.append(_text(x + 23, bottom + 18, str(row.standbys), weight=weight, anchor="middle"))
-    lines.append(_text(LEFT + STEP * len(found) / 2 - 12, bottom + 38, "standbys (bold: recommended)", anchor="middle"))
-    for number, source in enumerate(reversed(sources)):
-        x = LEFT + STEP * len(found) + 10
-        y = TOP + 22 * number
-        lines.append(f'<rect x="{x}" y="{y}" width="14" height="14" fill="{colors[source]}"/>')
-        lines.append(_text(x + 20, y + 12, source))
-    size = f'width="{width}" height="{bottom + 50}"'
-    body = "\n".join(lines)
+            elements.append(f'<rect x="{x}" y="{y:.1f}" width="46" height="{height:.1f}" fill="{colors[cause]}"/>')
+
+        total_label = f"{100 * total:.1f} %"
+        if total > axis_max * 1.001:
+            total_label += " ↑"
+        weight = "bold" if row is advice.best else "normal"
+        elements.append(_text(x + 23, y - 6, total_label, weight=weight, anchor="middle"))
+        elements.append(_text(x + 23, bottom + 18, str(row.standbys), weight=weight, anchor="middle"))
+    elements.append(_text(LEFT + bars_width / 2 - 12, bottom + 38, "standbys (bold: recommended)", anchor="middle"))
+
+    legend_x = LEFT + bars_width + 10
+    for index, cause in enumerate(reversed(causes)):
+        legend_y = TOP + 22 * index
+        elements.append(f'<rect x="{legend_x}" y="{legend_y}" width="14" height="14" fill="{colors[cause]}"/>')
+        elements.append(_text(legend_x + 20, legend_y + 12, cause))
+
+    size = f'width="{LEFT + bars_width + 190}" height="{bottom + 50}"'
+    body = "\n".join(elements)
     return (
         f'<svg xmlns="http://www.w3.org/2000/svg" {size} font-family="sans-serif">\n'
         f'<rect width="100%" height="100%" fill="white"/>\n{body}\n</svg>\n'
     )
+
+
+def _unused_host_time(run: PlannedRun, row: Played) -> dict[str, float]:
+    """Return the fractions of the total host time, standbys included, that are not spent training, by cause."""
+    active_fraction = run.nodes / (run.nodes + row.standbys)
+    fractions = {"idle standbys": 1 - active_fraction}
+    for cause, fraction in _losses(row).items():
+        fractions[cause] = active_fraction * fraction
+    return fractions
 
 
 def _text(x: float, y: float, words: str, *, size: int = 12, weight: str = "normal", anchor: str = "start") -> str:

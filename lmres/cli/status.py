@@ -29,139 +29,205 @@ MARKS = "_-'"
 """The heights within a row. They are ASCII, so every terminal and every log shows them."""
 MAX_CHARTED = 5
 WHY: dict[Reason, str] = {
-    "unmeasured": "that is still being measured",
-    "failures": "a failure is expected every {between}, so this interval loses least",
+    "unmeasured": "this cost is still being measured",
+    "failures": "a failure is expected every {between}, so this interval minimizes the lost time",
     "corruption": "failures are rare, but replicas are compared at least every ten minutes",
-    "files": "each checkpoint needs a new one (checkpoint.durable)",
-    "budget": "more of them would exceed checkpoint.overhead_budget{budget}",
-    "device": "the device needs so many steps to copy one",
-    "bound": "checkpoint.max_interval_s demands this interval",
+    "files": "each checkpoint needs a new snapshot (checkpoint.durable)",
+    "budget": "more frequent snapshots would exceed checkpoint.overhead_budget{budget}",
+    "device": "copying a snapshot from the device takes this many steps",
+    "bound": "checkpoint.max_interval_s limits the interval",
     "fixed": "checkpoint.interval_steps sets the interval",
 }
+_LABEL_WIDTH = 12
 
 
-def render_status(run: RunAddress, value: RunStatus, width: int) -> str:
+def render_status(run: RunAddress, status: RunStatus, width: int) -> str:
     """Format the status as text."""
-    lines = wrap(f"run {run.run_id} at {run.endpoint}: {state_text(value)}", width=width)
-    for text in filter(None, (value.reason, value.advice)):
-        lines += wrap(text, width=width, indent="  ")
-    if value.stop_requested is not None and value.state not in OVER:
-        lines += wrap(f"stop requested: {value.stop_requested}", width=width, indent="  ")
-    for text in value.warnings:
-        lines += wrap(text, width=width, indent="! ", hanging="  ")
-    lines += ["", *_summary(value, width), "", *chart_lines(value.history, width)]
-    lines += [*replica_lines(value, width), *_node_lines(value, width), *_cost_lines(value, width)]
-    facts: dict[str, list[str]] = {}
-    for node in value.nodes:
-        for name, text in node.facts.items():
-            facts.setdefault(f"{name}: {text}", []).append(node.node_id)
-    for title, texts in (
-        ("workers", [f"{fact} ({some_names(names)})" for fact, names in sorted(facts.items())]),
-        ("could not join", [f"{r.node_id} on host {r.host}: {r.reason}" for r in value.refused]),
-        ("reported", [f"{f.failure_class}: {f.detail}" for f in value.findings]),
-        ("not covered", [text for text in value.not_covered if text not in value.warnings and value.state not in OVER]),
-    ):
-        lines += ["", title] if texts else []
-        for text in texts:
-            lines += wrap(text, width=width, indent="- ", hanging="  ")
-    return "\n".join(lines + unreadable_lines(value.unreadable, width))
+    lines = wrap(f"run {run.run_id} at {run.endpoint}: {state_text(status)}", width=width)
+    for text in (status.reason, status.advice):
+        if text:
+            lines += wrap(text, width=width, indent="  ")
+    if status.stop_requested is not None and status.state not in OVER:
+        lines += wrap(f"stop requested: {status.stop_requested}", width=width, indent="  ")
+    for warning in status.warnings:
+        lines += wrap(warning, width=width, indent="! ", hanging="  ")
+
+    lines += ["", *_summary(status, width), ""]
+    lines += chart_lines(status.history, width)
+    lines += replica_lines(status, width)
+    lines += _node_lines(status, width)
+    lines += _cost_lines(status, width)
+
+    rejections = [f"{node.node_id} on host {node.host}: {node.reason}" for node in status.refused]
+    findings = [f"{finding.failure_class}: {finding.detail}" for finding in status.findings]
+    lines += _bullet_section("workers", _worker_details(status.nodes), width)
+    lines += _bullet_section("could not join", rejections, width)
+    lines += _bullet_section("reported", findings, width)
+    if status.state not in OVER:
+        coverage_gaps = [text for text in status.not_covered if text not in status.warnings]
+        lines += _bullet_section("not covered", coverage_gaps, width)
+    lines += unreadable_lines(status.unreadable, width)
+    return "\n".join(lines)
 
 
-def state_text(value: RunStatus) -> str:
-    count = len(value.warnings)
-    return str(value.state).replace("_", " ") + (f", {counted(count, 'warning')}" if count else "")
-
-
-def _summary(value: RunStatus, width: int) -> list[str]:
-    now = value.history.time
-    lines = [] if now is None else [f"time        {clock_text(now)}"]
-    lines += wrap(mode_text(value), width=width, indent="mode        ", hanging=" " * 12)
-    plan = value.plan
-    if plan is not None:
-        action = "growth" if plan.newcomers else plan.action
-        lines += wrap(f"generation  {value.generation} ({action}, plan {plan.plan_id})", width=width)
-        lines += wrap(f"reason at that time: {plan.reason}", width=width, indent=" " * 12)
-    if value.min_nodes is not None:
-        count = (value.world_size or 0) // (value.local_world_size or 1) or value.min_nodes
-        shape = f"{counted(count, 'node')} x {value.local_world_size or '?'}"
-        limit = f"standbys: {value.standbys}"
-        if value.max_nodes is not None:
-            limit += f"; at most {counted(value.max_nodes, 'node')}"
-        lines.append(f"world size  {value.world_size or '-'} ({shape}; {limit})")
-    if value.step is not None:
-        lines.append(f"step        {value.step}")
-    if value.losses is not None:
-        lines += wrap(loss_text(value.losses), width=width, indent="loss        ", hanging=" " * 12)
-    if plan is not None and plan.skipped:
-        lines += wrap(steps_text(plan.skipped), width=width, indent="left out    ", hanging=" " * 12)
-    if value.state in OVER:
-        lines.append(f"restorable  {value.restorable_step or 'no step'} (in files)")
-    if value.lag is not None:
-        text = f"{lag_text(value.lag)}; a step is safe {value.lag.safe_after_s:.2f} s after its capture"
-        lines += wrap(text, width=width, indent="lag         ", hanging=" " * 12)
-    if (share := value.replayed_share) is not None:
-        percent = round(share * 10_000) // 10 / 10  # rounded down, so 100% means all
-        text = f"covers {percent:g}% of the model (by parameters, on the rank with the least)"
-        text = text if share else "covers 0% of the model so far: at least one rank has had no layer compared"
-        steps = (n.state.certified_step for n in value.nodes if n.state is not None and n.role == "active")
-        step = max(filter(None, steps), default=None)
-        text += f"; step {step} is verified and kept" if step else "; no step is verified yet" if share else ""
-        lines += wrap(text, width=width, indent="replay      ", hanging=" " * 12)
-    lines += wrap(resume_text(value.way_back), width=width, indent="resume      ", hanging=" " * 12)
-    if value.way_back.unsought:
-        lines += wrap(value.way_back.unsought, width=width, indent=" " * 12)
+def _bullet_section(title: str, entries: Sequence[str], width: int) -> list[str]:
+    """Format a bulleted list below a title, or nothing if there are no entries."""
+    if not entries:
+        return []
+    lines = ["", title]
+    for entry in entries:
+        lines += wrap(entry, width=width, indent="- ", hanging="  ")
     return lines
 
 
-def mode_text(value: RunStatus) -> str:
-    if value.epoch is None:
-        text = value.mode
+def _worker_details(nodes: Sequence[NodeStatus]) -> list[str]:
+    """Return each detail that workers report about themselves, with the nodes that report it."""
+    nodes_by_detail: dict[str, list[str]] = {}
+    for node in nodes:
+        for name, text in node.facts.items():
+            nodes_by_detail.setdefault(f"{name}: {text}", []).append(node.node_id)
+    return [f"{detail} ({some_names(node_ids)})" for detail, node_ids in sorted(nodes_by_detail.items())]
+
+
+def state_text(status: RunStatus) -> str:
+    text = str(status.state).replace("_", " ")
+    if status.warnings:
+        text += f", {counted(len(status.warnings), 'warning')}"
+    return text
+
+
+def _summary(status: RunStatus, width: int) -> list[str]:
+    def labeled(label: str, text: str) -> list[str]:
+        return wrap(text, width=width, indent=label.ljust(_LABEL_WIDTH), hanging=" " * _LABEL_WIDTH)
+
+    lines = []
+    if status.history.time is not None:
+        lines.append(f"time        {clock_text(status.history.time)}")
+    lines += labeled("mode", mode_text(status))
+
+    plan = status.plan
+    if plan is not None:
+        action = "growth" if plan.newcomers else plan.action
+        lines += wrap(f"generation  {status.generation} ({action}, plan {plan.plan_id})", width=width)
+        lines += labeled("", f"reason at that time: {plan.reason}")
+    if status.min_nodes is not None:
+        lines.append(f"world size  {_format_world_size(status, status.min_nodes)}")
+
+    if status.step is not None:
+        lines.append(f"step        {status.step}")
+    if status.losses is not None:
+        lines += labeled("loss", loss_text(status.losses))
+    if plan is not None and plan.skipped:
+        lines += labeled("left out", steps_text(plan.skipped))
+
+    if status.state in OVER:
+        lines.append(f"restorable  {status.restorable_step or 'no step'} (in files)")
+    if status.lag is not None:
+        text = f"{lag_text(status.lag)}; a step is safe {status.lag.safe_after_s:.2f} s after its capture"
+        lines += labeled("lag", text)
+    if status.replayed_share is not None:
+        lines += labeled("replay", _format_replay_coverage(status, status.replayed_share))
+
+    lines += labeled("resume", resume_text(status.way_back))
+    if status.way_back.unsought:
+        lines += labeled("", status.way_back.unsought)
+    return lines
+
+
+def _format_world_size(status: RunStatus, min_nodes: int) -> str:
+    num_nodes = (status.world_size or 0) // (status.local_world_size or 1)
+    if num_nodes == 0:
+        num_nodes = min_nodes
+
+    details = f"{counted(num_nodes, 'node')} x {status.local_world_size or '?'}; standbys: {status.standbys}"
+    if status.max_nodes is not None:
+        details += f"; at most {counted(status.max_nodes, 'node')}"
+    return f"{status.world_size or '-'} ({details})"
+
+
+def _format_replay_coverage(status: RunStatus, coverage: float) -> str:
+    if coverage:
+        percent = round(coverage * 10_000) // 10 / 10  # rounded down, so 100% means all
+        text = f"covers {percent:g}% of the model (by parameters, minimum over all ranks)"
     else:
-        text = f"{value.mode}, epoch {value.epoch}"
-    if value.untrained_share is not None:
-        text += f"; {value.untrained_share:.1%} of the batches were not trained ({value.untrained_batches})"
+        text = "covers 0% of the model so far: at least one rank has not checked any layer"
+
+    certified_steps = [vault.certified_step for vault in _active_vaults(status) if vault.certified_step]
+    if certified_steps:
+        text += f"; step {max(certified_steps)} is verified and kept"
+    elif coverage:
+        text += "; no step is verified yet"
+    return text
+
+
+def _active_vaults(status: RunStatus) -> list[VaultSummary]:
+    return [node.state for node in status.nodes if node.state is not None and node.role == "active"]
+
+
+def mode_text(status: RunStatus) -> str:
+    text = status.mode
+    if status.epoch is not None:
+        text += f", epoch {status.epoch}"
+    if status.untrained_share is not None:
+        text += f"; {status.untrained_share:.1%} of the batches were not trained ({status.untrained_batches})"
     return text
 
 
 def replica_text(replica: ReplicaStatus) -> str:
-    return replica.state.replace("_", " ") + (f" from {replica.heals_from}" if replica.heals_from is not None else "")
+    text = replica.state.replace("_", " ")
+    if replica.heals_from is not None:
+        text += f" from {replica.heals_from}"
+    return text
 
 
-def replica_lines(value: RunStatus, width: int) -> list[str]:
-    if not value.replicas:
+def replica_lines(status: RunStatus, width: int) -> list[str]:
+    if not status.replicas:
         return []
+
     rows = [["REPLICA", "STATE", "STEP", "STARTS", "NODES"]]
-    for r in value.replicas:
-        rows.append([str(r.replica), replica_text(r), dashed(r.step), str(r.starts), ", ".join(r.nodes) or "-"])
+    for replica in status.replicas:
+        nodes = ", ".join(replica.nodes) or "-"
+        rows.append([str(replica.replica), replica_text(replica), dashed(replica.step), str(replica.starts), nodes])
     lines = table(rows, width=width, shrink=(4,))
-    for r in (r for r in value.replicas if r.reason):
-        lines += item(f"replica {r.replica}: {r.reason}", width, 2)
+
+    for replica in status.replicas:
+        if replica.reason:
+            lines += item(f"replica {replica.replica}: {replica.reason}", width, depth=2)
     return [*lines, ""]
 
 
-def resume_text(tried: LastResume) -> str:
+def resume_text(resume: LastResume) -> str:
     """Say how the last try went."""
-    if tried.generation is None:
-        if tried.level == "none":
-            return "none: the training state is not kept"
-        return tried.level
-    took = f", {tried.total_s:.2f} s" if tried.total_s is not None else ""
-    if tried.steps_lost is not None:
-        lost = f", {lost_text(tried.steps_lost)}"
-    else:
-        lost = ""
-    reason = f": {tried.reason}" if tried.reason else ""
-    if tried.proved_by:
-        proof = f"; proved by {tried.proved_by}"
-    else:
-        proof = "; not proved yet" * (tried.level == "exact")
-    return f"{tried.level} at the last try (generation {tried.generation}{took}{lost}){reason}{proof}"
+    if resume.generation is None:
+        if resume.level == "none":
+            return "none: the training state is not saved"
+        return resume.level
+
+    details = f"generation {resume.generation}"
+    if resume.total_s is not None:
+        details += f", {resume.total_s:.2f} s"
+    if resume.steps_lost is not None:
+        details += f", {lost_text(resume.steps_lost)}"
+
+    text = f"{resume.level} on the last attempt ({details})"
+    if resume.reason:
+        text += f": {resume.reason}"
+    if resume.proved_by:
+        text += f"; verified (strategy: {resume.proved_by})"
+    elif resume.level == "exact":
+        text += "; not verified yet"
+    return text
 
 
 def loss_text(losses: LossHistory) -> str:
     _, step, loss = losses.points[-1]
-    update = "" if losses.update is None else f", update size {losses.update:g}"
-    return f"{'not finite' if loss is None else f'{loss:g}'} at step {step}{update}"
+    if loss is None:
+        text = f"not finite at step {step}"
+    else:
+        text = f"{loss:g} at step {step}"
+    if losses.update is not None:
+        text += f", update size {losses.update:g}"
+    return text
 
 
 def lag_text(lag: MeasuredLag) -> str:
@@ -169,107 +235,177 @@ def lag_text(lag: MeasuredLag) -> str:
     return f"up to {lag.lag_s:.1f} s, {counted(lag.lag_steps, 'step')}"
 
 
-def _node_lines(value: RunStatus, width: int) -> list[str]:
-    nodes = value.nodes
-    if not nodes:
+def _node_lines(status: RunStatus, width: int) -> list[str]:
+    if not status.nodes:
         return ["no node has registered"]
-    domains = any(n.failure_domain != n.node_id for n in nodes)
-    header = ["NODE", "ROLE", "RANKS", "HOST", "ADDRESS", "PID", "HEARTBEAT", "STEP", "STRIKES"]
-    rows = [[*header, "DOMAIN"] if domains else header]
-    for n in nodes:
-        row = [n.node_id, role_text(n), ranks_text(n.ranks), n.host, n.address, str(n.pid), age_text(n)]
-        row += [dashed(n.step), str(n.strikes)]
-        rows.append([*row, n.failure_domain] if domains else row)
-    lines = table(rows, width=width, shrink=(3, 4, 9) if domains else (3, 4))
-    for n in nodes:
-        if n.reason:
-            if n.taken_out:
-                advice = f"; to use it again: lmres readmit {n.node_id}"
-            else:
-                advice = ""
-            lines += item(f"{n.node_id}: {n.reason}{advice}", width, 2)
-    there = [n for n in nodes if n.role != "gone"]
-    if len({n.kernel for n in there if n.kernel}) > 1:  # a cause of stragglers and of failing collectives
-        kernels = ", ".join(f"{n.node_id} {n.kernel}" for n in there if n.kernel)
+
+    lines = _node_table(status.nodes, width)
+    for node in status.nodes:
+        if node.reason:
+            text = f"{node.node_id}: {node.reason}"
+            if node.taken_out:
+                text += f"; to use it again: lmres readmit {node.node_id}"
+            lines += item(text, width, depth=2)
+
+    live_nodes = [node for node in status.nodes if node.role != "gone"]
+    distinct_kernels = {node.kernel for node in live_nodes if node.kernel}
+    if len(distinct_kernels) > 1:  # a cause of stragglers and of failing collectives
+        kernels = ", ".join(f"{node.node_id} {node.kernel}" for node in live_nodes if node.kernel)
         lines += ["", *wrap(f"kernels differ: {kernels}", width=width)]
-    if value.state in OVER:  # no worker starts again, and no vault keeps a state
+    if status.state in OVER:  # no worker starts again, and no vault keeps a state
         return lines
-    if pids := [f"{' '.join(map(str, n.worker_pids))} ({n.node_id})" for n in there if n.worker_pids]:
-        lines += ["", *wrap(f"pids of the workers: {first_few(pids, 4)}", width=width)]
-    warm = {n.node_id: n.warm_workers for n in there if n.warm_workers is not None}
-    wanted = value.local_world_size
-    is_wrapped = any(n.role == "active" and n.warm_workers is None for n in there)  # a standby cannot know that
-    if warm and wanted is not None and not is_wrapped:
-        missing = ", ".join(f"{node_id} ({ready} of {wanted})" for node_id, ready in warm.items() if ready < wanted)
-        if missing:
-            text = f"are not ready yet on {missing}: a restart is slower"
-        else:
-            text = "are ready on every node"
-        lines += ["", *wrap(f"warm workers {text}", width=width)]
-    return lines + _state_lines(there, width, is_recovering=value.state == "recovering")
 
-
-def _state_lines(nodes: Sequence[NodeStatus], width: int, *, is_recovering: bool) -> list[str]:
-    kept = [(n.node_id, n.state) for n in nodes if n.state is not None]
-    if not kept:
-        return []
-    # A standby has no state of its own to copy, and in a recovery a vault may still count a lost holder.
-    copied = {n.node_id for n in nodes if n.role == "active" and not is_recovering}
-    rows = [["STATE IN MEMORY", "RESTORABLE", "VERIFIED", "COPIES", "USED", "LIMIT", "DURABLE STEP"]]
-    problems = []
-    lacking: dict[str, dict[str, VaultSummary]] = {}  # nodes that lack the same share a line
-    for node_id, state in kept:
-        if state.safe_step is not None and node_id in copied:
-            copies = f"{state.copies} of {state.copies_wanted}"
-        else:
-            copies = "-"
-        steps = (state.safe_step, state.verified_step)
-        memory = (state.memory_bytes, state.memory_limit_bytes)
-        rows.append([node_id, *map(dashed, steps), copies, *map(size_text, memory), dashed(state.durable_step)])
-        problems += item(f"{node_id}: {state.problem}", width, 2) if state.problem else []
-        if state.buffers is not None and state.state_bytes + state.copies_bytes:
-            lacking.setdefault(state.lacks, {})[node_id] = state
-    lines = ["", *table(rows, width=width, shrink=(0,)), *problems]
-    if write_s := max(state.write_s or 0.0 for _, state in kept):
-        lines += item(f"a checkpoint is written in {write_s:.2f} s", width, 2)
-    for lacks, states in lacking.items():
-        state = max(states.values(), key=lambda state: state.state_bytes + state.copies_bytes)
-        sizes = f"{size_text(state.state_bytes)} of state and {size_text(state.copies_bytes)} of copies"
-        if lacks:
-            text = f"{NO_MEMORY_FOR[lacks]}: {state.shortage}"
-        else:
-            text = f"everything fits: {state.buffers} x ({sizes})"
-        lines += item(f"{first_few(states, 20)}: {text}", width, 2)
+    lines += _worker_pid_lines(live_nodes, width)
+    lines += _warm_worker_lines(live_nodes, status.local_world_size, width)
+    lines += _state_lines(live_nodes, width, is_recovering=status.state == "recovering")
     return lines
 
 
-def _cost_lines(value: RunStatus, width: int) -> list[str]:
-    """Show the interval of snapshots and its reason, what a failure would cost, and how long the program waits."""
-    states = [n.state for n in value.nodes if n.state is not None and n.role == "active"]
-    choices = [state.interval_choice for state in states if state.interval_choice is not None]
-    share = value.waiting_share
-    choice = max(choices, key=lambda choice: choice.steps, default=None)
-    if share is None or choice is None:
+def _node_table(nodes: Sequence[NodeStatus], width: int) -> list[str]:
+    header = ["NODE", "ROLE", "RANKS", "HOST", "ADDRESS", "PID", "HEARTBEAT", "STEP", "STRIKES"]
+    show_domains = any(node.failure_domain != node.node_id for node in nodes)
+    if show_domains:
+        header.append("DOMAIN")
+
+    rows = [header]
+    for node in nodes:
+        row = [
+            node.node_id,
+            role_text(node),
+            ranks_text(node.ranks),
+            node.host,
+            node.address,
+            str(node.pid),
+            age_text(node),
+            dashed(node.step),
+            str(node.strikes),
+        ]
+        if show_domains:
+            row.append(node.failure_domain)
+        rows.append(row)
+
+    shrinkable = [index for index, label in enumerate(header) if label in ("HOST", "ADDRESS", "DOMAIN")]
+    return table(rows, width=width, shrink=shrinkable)
+
+
+def _worker_pid_lines(nodes: Sequence[NodeStatus], width: int) -> list[str]:
+    entries = []
+    for node in nodes:
+        if node.worker_pids:
+            pids = " ".join(map(str, node.worker_pids))
+            entries.append(f"{pids} ({node.node_id})")
+    if not entries:
         return []
-    steps = choice.steps
-    budget = value.overhead_budget
-    interval_s = steps * choice.step_s
-    behind_s = value.lag.safe_after_s if value.lag is not None else 0.0
-    between = duration_text(choice.between_failures_s)
-    why = WHY[choice.reason].format(budget="" if budget is None else f" ({budget:.2%})", between=between)
-    notes = [
-        f"why: a snapshot costs {1000 * choice.cost_s:.1f} ms, and {why}",
-        f"a failure costs a restart and {duration_text(interval_s / 2 + behind_s)} of work on average",
-        f"training waits {share:.1%} of its time for captures and replays",
-        "not measured: the hooks in each step, and the processor time of agent, vault and copying",
+    return ["", *wrap(f"pids of the workers: {first_few(entries, 4)}", width=width)]
+
+
+def _warm_worker_lines(nodes: Sequence[NodeStatus], local_world_size: int | None, width: int) -> list[str]:
+    ready_by_node = {node.node_id: node.warm_workers for node in nodes if node.warm_workers is not None}
+    # A standby cannot know whether the command supports warm starts.
+    starts_cold = any(node.role == "active" and node.warm_workers is None for node in nodes)
+    if not ready_by_node or local_world_size is None or starts_cold:
+        return []
+
+    pending = [
+        f"{node_id} ({num_ready} of {local_world_size})"
+        for node_id, num_ready in ready_by_node.items()
+        if num_ready < local_world_size
     ]
-    is_compared = value.replayed_share or any(state.verified_step for state in states)
-    if value.replayed_share is not None and choice.replay_steps and is_compared:
-        replays = max(each.replay_steps for each in choices)
-        replays = replays if budget is None else replay_interval(steps, replays)
-        notes.append(f"replicas are compared at each snapshot, and a layer is replayed every {_every(replays)}")
-    lines = wrap(f"a snapshot every {_every(steps)} ({duration_text(interval_s)})", width=width)
-    return ["", *lines, *(line for note in notes for line in wrap(note, width=width, indent="  ", hanging="    "))]
+    if pending:
+        text = f"warm workers are not ready yet on {', '.join(pending)}: a restart is slower until they are"
+    else:
+        text = "warm workers are ready on every node"
+    return ["", *wrap(text, width=width)]
+
+
+def _state_lines(nodes: Sequence[NodeStatus], width: int, *, is_recovering: bool) -> list[str]:
+    vaults = [(node.node_id, node.state) for node in nodes if node.state is not None]
+    if not vaults:
+        return []
+
+    # A standby has no state of its own to copy, and in a recovery a vault may still count a lost holder.
+    replicated_nodes = {node.node_id for node in nodes if node.role == "active" and not is_recovering}
+    rows = [["STATE IN MEMORY", "RESTORABLE", "VERIFIED", "COPIES", "USED", "LIMIT", "DURABLE STEP"]]
+    for node_id, vault in vaults:
+        if vault.safe_step is not None and node_id in replicated_nodes:
+            copies = f"{vault.copies} of {vault.copies_wanted}"
+        else:
+            copies = "-"
+        row = [
+            node_id,
+            dashed(vault.safe_step),
+            dashed(vault.verified_step),
+            copies,
+            size_text(vault.memory_bytes),
+            size_text(vault.memory_limit_bytes),
+            dashed(vault.durable_step),
+        ]
+        rows.append(row)
+    lines = ["", *table(rows, width=width, shrink=(0,))]
+
+    for node_id, vault in vaults:
+        if vault.problem:
+            lines += item(f"{node_id}: {vault.problem}", width, depth=2)
+
+    write_s = max(vault.write_s or 0.0 for _, vault in vaults)
+    if write_s:
+        lines += item(f"a checkpoint is written in {write_s:.2f} s", width, depth=2)
+    return lines + _memory_lines(vaults, width)
+
+
+def _memory_lines(vaults: Sequence[tuple[str, VaultSummary]], width: int) -> list[str]:
+    """Report whether the snapshots fit in memory. Nodes with the same kind of shortage share a line."""
+    vaults_by_shortage: dict[str, dict[str, VaultSummary]] = {}
+    for node_id, vault in vaults:
+        if vault.buffers is not None and vault.state_bytes + vault.copies_bytes != 0:
+            vaults_by_shortage.setdefault(vault.lacks, {})[node_id] = vault
+
+    lines: list[str] = []
+    for shortage, vaults_by_node in vaults_by_shortage.items():
+        largest = max(vaults_by_node.values(), key=lambda vault: vault.state_bytes + vault.copies_bytes)
+        if shortage:
+            text = f"{NO_MEMORY_FOR[shortage]}: {largest.shortage}"
+        else:
+            sizes = f"{size_text(largest.state_bytes)} of state and {size_text(largest.copies_bytes)} of peer copies"
+            text = f"snapshots fit in memory: {largest.buffers} x ({sizes})"
+        lines += item(f"{first_few(vaults_by_node, 20)}: {text}", width, depth=2)
+    return lines
+
+
+def _cost_lines(status: RunStatus, width: int) -> list[str]:
+    """Show the interval of snapshots and its reason, what a failure would cost, and how long the program waits."""
+    vaults = _active_vaults(status)
+    choices = [vault.interval_choice for vault in vaults if vault.interval_choice is not None]
+    if status.waiting_share is None or not choices:
+        return []
+
+    interval = max(choices, key=lambda choice: choice.steps)
+    interval_s = interval.steps * interval.step_s
+    lost_work_s = interval_s / 2
+    if status.lag is not None:
+        lost_work_s += status.lag.safe_after_s
+
+    budget = status.overhead_budget
+    budget_text = "" if budget is None else f" ({budget:.2%})"
+    reason = WHY[interval.reason].format(budget=budget_text, between=duration_text(interval.between_failures_s))
+    notes = [
+        f"why: a snapshot costs {1000 * interval.cost_s:.1f} ms, and {reason}",
+        f"a failure costs a restart and {duration_text(lost_work_s)} of work on average",
+        f"training waits {status.waiting_share:.1%} of its time for snapshots and corruption checks (replay)",
+        "not measured: per-step hooks, and the CPU time of the agent, the vault and snapshot copying",
+    ]
+
+    has_comparisons = status.replayed_share or any(vault.verified_step for vault in vaults)
+    if status.replayed_share is not None and interval.replay_steps and has_comparisons:
+        replay_steps = max(choice.replay_steps for choice in choices)
+        if budget is not None:
+            replay_steps = replay_interval(interval.steps, replay_steps)
+        notes.append(f"replicas are compared at each snapshot, and a layer is replayed every {_every(replay_steps)}")
+
+    lines = ["", *wrap(f"a snapshot every {_every(interval.steps)} ({duration_text(interval_s)})", width=width)]
+    for note in notes:
+        lines += item(note, width, depth=2)
+    return lines
 
 
 def _every(steps: int) -> str:
@@ -277,16 +413,15 @@ def _every(steps: int) -> str:
 
 
 def role_text(node: NodeStatus) -> str:
-    slot = node.slot
     if node.role == "active":
         if node.replica_state in (None, "training"):
-            doing = "active"
+            activity = "active"
         else:
-            doing = str(node.replica_state).replace("_", " ")
-        return f"{doing} slot {slot}"
-    if slot is None:
+            activity = str(node.replica_state).replace("_", " ")
+        return f"{activity} slot {node.slot}"
+    if node.slot is None:
         return node.role
-    return f"{node.role} (slot {slot})"
+    return f"{node.role} (slot {node.slot})"
 
 
 def ranks_text(ranks: Sequence[int]) -> str:
@@ -300,54 +435,100 @@ def ranks_text(ranks: Sequence[int]) -> str:
 def age_text(node: NodeStatus) -> str:
     if node.heartbeat_age_s is None:
         return "-"
-    return f"{'' if node.heartbeat_moved else '> '}{node.heartbeat_age_s:.1f} s"
+    if node.heartbeat_moved:
+        return f"{node.heartbeat_age_s:.1f} s"
+    return f"> {node.heartbeat_age_s:.1f} s"
 
 
 def unreadable_lines(records: Sequence[Unreadable], width: int) -> list[str]:
     """Format the unreadable records, ``MAX_LISTED`` at most."""
-    if not records:
-        return []
-    lines = ["", f"{len(records)} unreadable (ignored)"]
-    for record in records[:MAX_LISTED]:
-        lines += wrap(f"{record.key}: {record.problem}", width=width, indent="- ", hanging="  ")
+    entries = [f"{record.key}: {record.problem}" for record in records[:MAX_LISTED]]
+    lines = _bullet_section(f"{len(records)} unreadable (ignored)", entries, width)
     if len(records) > MAX_LISTED:
-        lines.append(f"- and {len(records) - MAX_LISTED} more (--json has all)")
+        lines.append(f"- and {len(records) - MAX_LISTED} more (use --json to see all)")
     return lines
 
 
 def chart_lines(history: StepHistory, width: int) -> list[str]:
     """Return the chart, the newest incidents and an empty line. Returns nothing before the first step."""
     points = history.points
-    steps = [step for _, step in points]
-    if not points or min(steps) == max(steps) or points[0][0] == points[-1][0]:
+    if not points:
         return []
-    (start, _), (end, _), low, high = points[0], points[-1], min(steps), max(steps)
-    left = len(str(high))
-    count = min(CHART_COLUMNS, width - left - 2)
-    rows = [[" "] * count for _ in range(CHART_ROWS)]
-    axis = ["-"] * count
-    for column in range(count):
-        time = min(end, start + (end - start) * column / (count - 1))
-        after = bisect_left(points, time, key=lambda point: point[0])
-        (t0, s0), (t1, s1) = points[max(0, after - 1)], points[after]
-        step = s1 if t0 == t1 else s0 + (s1 - s0) * (time - t0) / (t1 - t0)  # on the straight line between the two
-        row, mark = divmod(round((step - low) / (high - low) * (CHART_ROWS * len(MARKS) - 1)), len(MARKS))
-        rows[-1 - row][column] = MARKS[mark]
-    for each in history.interruptions:
-        first, last = (round((t - start) / (end - start) * (count - 1)) for t in (each.time, each.time + each.total_s))
-        for column in range(max(0, first), min(last + 1, count)):
-            axis[column] = "x"
-    labels = [str(high), *[""] * (CHART_ROWS - 2), str(low)]
-    lines = ["steps over time" + " (x: incident)" * bool(history.interruptions)]
-    lines += [f"{label:>{left}} |{''.join(row)}".rstrip() for label, row in zip(labels, rows, strict=True)]
-    since = clock_text(start, end)
-    lines += [f"{'':{left}} +{''.join(axis)}", f"{'':{left}}  {since}{clock_text(end, end):>{count - len(since)}}"]
-    if shown := history.interruptions[-MAX_CHARTED:]:
-        cells = [[each.name, clock_text(each.time, history.time), each.kind, each.cost] for each in shown]
-        lines += ["", *table([["INCIDENT", "TIME", "CLASS", "COST"], *cells], width=width, shrink=(2, 3))]
-        earlier = len(history.interruptions) - len(shown) + history.removed
-        lines += [f"and {earlier} earlier (lmres incidents)"] if earlier else []
+    start_s, _ = points[0]
+    end_s, _ = points[-1]
+    min_step = min(step for _, step in points)
+    max_step = max(step for _, step in points)
+    if min_step == max_step or start_s == end_s:
+        return []
+
+    label_width = len(str(max_step))
+    num_columns = min(CHART_COLUMNS, width - label_width - 2)
+    max_level = CHART_ROWS * len(MARKS) - 1
+    rows = [[" "] * num_columns for _ in range(CHART_ROWS)]
+    for column in range(num_columns):
+        time_s = min(end_s, start_s + (end_s - start_s) * column / (num_columns - 1))
+        step = _interpolate_step(points, time_s)
+        level = round((step - min_step) / (max_step - min_step) * max_level)
+        row_from_bottom, mark_index = divmod(level, len(MARKS))
+        rows[-1 - row_from_bottom][column] = MARKS[mark_index]
+
+    title = "steps over time"
+    if history.interruptions:
+        title += " (x: incident)"
+    labels = [str(max_step), *[""] * (CHART_ROWS - 2), str(min_step)]
+
+    lines = [title]
+    for label, row in zip(labels, rows, strict=True):
+        lines.append(f"{label:>{label_width}} |{''.join(row)}".rstrip())
+    lines += _time_axis_lines(history, num_columns, indent=" " * label_width)
+    lines += _recent_incident_lines(history, width)
     return [*lines, ""]
+
+
+def _interpolate_step(points: Sequence[tuple[float, int]], time_s: float) -> float:
+    """Return the step at a given time, interpolated linearly between the two nearest ``(time, step)`` points."""
+    next_index = bisect_left(points, time_s, key=lambda point: point[0])
+    previous_s, previous_step = points[max(0, next_index - 1)]
+    next_s, next_step = points[next_index]
+    if previous_s == next_s:
+        return next_step
+    return previous_step + (next_step - previous_step) * (time_s - previous_s) / (next_s - previous_s)
+
+
+def _time_axis_lines(history: StepHistory, num_columns: int, *, indent: str) -> list[str]:
+    """Draw the time axis of the chart and its labels, with an "x" wherever an incident interrupted training."""
+    start_s, _ = history.points[0]
+    end_s, _ = history.points[-1]
+
+    def to_column(time_s: float) -> int:
+        return round((time_s - start_s) / (end_s - start_s) * (num_columns - 1))
+
+    axis = ["-"] * num_columns
+    for interruption in history.interruptions:
+        first_column = to_column(interruption.time)
+        last_column = to_column(interruption.time + interruption.total_s)
+        for column in range(max(0, first_column), min(last_column + 1, num_columns)):
+            axis[column] = "x"
+
+    start_label = clock_text(start_s, end_s)
+    end_label = clock_text(end_s, end_s).rjust(num_columns - len(start_label))
+    return [f"{indent} +{''.join(axis)}", f"{indent}  {start_label}{end_label}"]
+
+
+def _recent_incident_lines(history: StepHistory, width: int) -> list[str]:
+    recent = history.interruptions[-MAX_CHARTED:]
+    if not recent:
+        return []
+
+    rows = [["INCIDENT", "TIME", "CLASS", "COST"]]
+    for incident in recent:
+        rows.append([incident.name, clock_text(incident.time, history.time), incident.kind, incident.cost])
+    lines = ["", *table(rows, width=width, shrink=(2, 3))]
+
+    num_earlier = len(history.interruptions) - len(recent) + history.removed
+    if num_earlier:
+        lines.append(f"and {num_earlier} earlier (lmres incidents)")
+    return lines
 
 
 def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:

@@ -21,14 +21,19 @@ def columns() -> int:
     """Return the output width: that of the terminal, from 72 to 200 columns, or 100 without a terminal."""
     if not sys.stdout.isatty():
         return WIDTH
-    return max(72, min(200, shutil.get_terminal_size((WIDTH, 24)).columns))
+    terminal_width = shutil.get_terminal_size(fallback=(WIDTH, 24)).columns
+    return max(72, min(200, terminal_width))
 
 
 def clean(value: object) -> str:
     """Return the first ``MAX_CHARS`` characters of the value as one line, with unprintable ones escaped."""
     text = str(value)
-    shown = "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text[:MAX_CHARS])
-    return shown if len(text) <= MAX_CHARS else f"{shown}.."
+    escaped = "".join(
+        char if char.isprintable() else char.encode("unicode_escape").decode() for char in text[:MAX_CHARS]
+    )
+    if len(text) > MAX_CHARS:
+        return f"{escaped}.."
+    return escaped
 
 
 def cut(text: str, width: int) -> str:
@@ -41,8 +46,9 @@ def cut(text: str, width: int) -> str:
 
 def wrap(text: str, *, width: int, indent: str = "", hanging: str | None = None) -> list[str]:
     """Clean the text and wrap it to lines of at most ``width`` columns. A longer word is broken."""
-    later = indent if hanging is None else hanging
-    lines = textwrap.wrap(clean(text), width, initial_indent=indent, subsequent_indent=later)
+    if hanging is None:
+        hanging = indent
+    lines = textwrap.wrap(clean(text), width, initial_indent=indent, subsequent_indent=hanging)
     return lines or [indent.rstrip()]
 
 
@@ -59,16 +65,21 @@ def dashed(value: object) -> str:
 def table(rows: Sequence[Sequence[str]], *, width: int, shrink: Sequence[int] = (), indent: str = "") -> list[str]:
     """Clean the cells and align them in columns. If they are too wide, cut the widest of the columns in ``shrink``."""
     rows = [[cut(cell, _MOST_CELL) for cell in row] for row in rows]
-    count = len(rows[0])
-    widths = [max(len(row[i]) for row in rows) for i in range(count)]
-    room = width - len(indent) - len(_GAP) * (count - 1)
-    while sum(widths) > room:
-        widest = max(shrink, key=lambda i: widths[i], default=None)
+    num_columns = len(rows[0])
+    widths = [max(len(row[column]) for row in rows) for column in range(num_columns)]
+
+    available_width = width - len(indent) - len(_GAP) * (num_columns - 1)
+    while sum(widths) > available_width:
+        widest = max(shrink, key=lambda column: widths[column], default=None)
         if widest is None or widths[widest] <= _LEAST_CELL:
             break
         widths[widest] -= 1
-    padded = ([cut(cell, w).ljust(w) for cell, w in zip(row, widths, strict=True)] for row in rows)
-    return [(indent + _GAP.join(row)).rstrip() for row in padded]
+
+    lines = []
+    for row in rows:
+        cells = [cut(cell, cell_width).ljust(cell_width) for cell, cell_width in zip(row, widths, strict=True)]
+        lines.append((indent + _GAP.join(cells)).rstrip())
+    return lines
 
 
 def seconds(value: float | None) -> str:
@@ -86,10 +97,14 @@ def duration_text(seconds: float) -> str:
 
 def clock_text(unix_s: float, now_s: float | None = None) -> str:
     """Format a time in this host's zone. With ``now_s`` it is short: no zone, and a date only for another day."""
-    moment = time.localtime(unix_s)
+    local_time = time.localtime(unix_s)
     if now_s is None:
-        return time.strftime("%Y-%m-%d %H:%M:%S %Z", moment)
-    return time.strftime("%H:%M:%S" if moment[:3] == time.localtime(now_s)[:3] else "%b %d %H:%M", moment)
+        return time.strftime("%Y-%m-%d %H:%M:%S %Z", local_time)
+
+    today = time.localtime(now_s)
+    if (local_time.tm_year, local_time.tm_yday) == (today.tm_year, today.tm_yday):
+        return time.strftime("%H:%M:%S", local_time)
+    return time.strftime("%b %d %H:%M", local_time)
 
 
 def size_text(count: int) -> str:

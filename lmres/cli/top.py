@@ -12,12 +12,12 @@ import termios
 import textwrap
 import time
 import tty
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise
 
 import msgspec
 
-from lmres.cli import status as words
+from lmres.cli import status as status_format
 from lmres.cli.command import CommandOutput
 from lmres.cli.incidents import level_cells
 from lmres.cli.run_selection import select_run
@@ -27,10 +27,10 @@ from lmres.observer.following import LiveRun
 from lmres.observer.history import LossHistory, StepHistory
 from lmres.observer.incidents import Incident
 from lmres.observer.live import LiveView
-from lmres.observer.status import NodeStatus, RunStatus
+from lmres.observer.status import NodeStatus, ReplicaStatus, RunStatus
 from lmres.system.words import steps_text
 
-HELP = "show a live view of a run in the terminal; q ends it"
+HELP = "show a live view of a run in the terminal; press q to quit"
 REFRESH_S = 1.0
 FIRST_S = 2.0
 """After this time the ages of heartbeats and the speed are known."""
@@ -54,133 +54,240 @@ STYLES = {"ok": "bold green", "warning": "bold yellow", "stopped": "bold", "fail
 def render(view: LiveView, incidents: Sequence[Incident], width: int, height: int) -> list[tuple[str, str]]:
     """Return the lines for a terminal of this size, each with its style. All text is cleaned."""
     status = view.status
-    if status.history.time is None:
-        now = ""
-    else:
-        now = f"  {clock_text(status.history.time)}"
-    lines = [(cut(f"{view.run_id}  {words.state_text(status)}{now}", width), STYLES[view.health])]
-    for text in filter(None, (status.reason, status.advice)):
-        lines += [(line, "") for line in wrap(cut(text, 3 * width), width=width)]
+    header = _header_lines(view, width)
+    summary = _with_style(_summary_lines(view, width), "")
+    incident_table = _incident_lines(incidents, status.history, width)
+    free_lines = height - len(header) - len(summary) - len(incident_table) - 2
+
+    warning_lines: list[str] = []
+    for warning in status.warnings:
+        warning_lines += wrap(cut(warning, 3 * width), width=width, indent="! ", hanging="  ")
+    max_warning_lines = max(1, free_lines - NODE_LINES)
+    warnings = _with_style(warning_lines[:max_warning_lines], "yellow")
+
+    node_table = _node_lines(status, width, free_lines - len(warnings))
+    return [*header, *warnings, *summary, *node_table, ("", ""), *incident_table]
+
+
+def _with_style(lines: Iterable[str], style: str) -> list[tuple[str, str]]:
+    return [(line, style) for line in lines]
+
+
+def _header_lines(view: LiveView, width: int) -> list[tuple[str, str]]:
+    status = view.status
+    title = f"{view.run_id}  {status_format.state_text(status)}"
+    if status.history.time is not None:
+        title += f"  {clock_text(status.history.time)}"
+    lines = [(cut(title, width), STYLES[view.health])]
+
+    for text in (status.reason, status.advice):
+        if text:
+            lines += _with_style(wrap(cut(text, 3 * width), width=width), "")
     if view.problem:
-        problem = cut(f"not read for {view.silent_s:.0f} s: {view.problem}", 3 * width)
-        lines += [(line, "bold yellow") for line in wrap(problem, width=width)]
-    facts = ["", *_number_lines(view, width)]
-    facts += wrap(f"mode {words.mode_text(status)}", width=width) if status.replicas else []
-    facts += [cut(f"resume {words.resume_text(status.way_back)}", width), ""]
-    facts += _loss_lines(status.losses, width) if status.losses is not None else []
-    newest = _incident_lines(incidents, status.history, width)
-    warnings = (wrap(cut(text, 3 * width), width=width, indent="! ", hanging="  ") for text in status.warnings)
-    room = height - len(lines) - len(facts) - len(newest) - 2
-    warned = [(line, "yellow") for text in warnings for line in text][: max(1, room - NODE_LINES)]
-    nodes = _node_lines(status, width, room - len(warned))
-    return [*lines, *warned, *((line, "") for line in facts), *nodes, ("", ""), *newest]
+        problem = cut(f"status not updated for {view.silent_s:.0f} s: {view.problem}", 3 * width)
+        lines += _with_style(wrap(problem, width=width), "bold yellow")
+    return lines
+
+
+def _summary_lines(view: LiveView, width: int) -> list[str]:
+    status = view.status
+    lines = ["", *_number_lines(view, width)]
+    if status.replicas:
+        lines += wrap(f"mode {status_format.mode_text(status)}", width=width)
+    lines += [cut(f"resume {status_format.resume_text(status.way_back)}", width), ""]
+    if status.losses is not None:
+        lines += _loss_lines(status.losses, width)
+    return lines
 
 
 def _number_lines(view: LiveView, width: int) -> list[str]:
-    share = view.status.waiting_share
-    if view.steps_per_s is None:
-        speed = ""
-    else:
-        speed = f", {view.steps_per_s:.3g} a second"
-    found = {
-        "step": f"{view.status.step}{speed}" if view.status.step is not None else None,
+    status = view.status
+    progress = dashed(status.step)
+    if status.step is not None and view.steps_per_s is not None:
+        progress += f", {view.steps_per_s:.3g} a second"
+
+    metrics = {
+        "step": progress,
         "restorable": view.restorable_step,
-        "lag": None if view.status.lag is None else words.lag_text(view.status.lag),
+        "lag": None if status.lag is None else status_format.lag_text(status.lag),
         "verified": view.verified_step,
-        "waits for captures and replays": None if share is None else f"{share:.1%}",
-        "standbys": view.status.standbys,
+        "waits for captures and replays": None if status.waiting_share is None else f"{status.waiting_share:.1%}",
+        "standbys": status.standbys,
     }
-    return _side_by_side((f"{name} {dashed(value)}" for name, value in found.items()), width)
+    return _side_by_side((f"{name} {dashed(value)}" for name, value in metrics.items()), width)
 
 
 def _side_by_side(texts: Iterable[str], width: int) -> list[str]:
-    glued = "   ".join(text.replace(" ", GLUE) for text in texts)  # non-breaking spaces keep each text on one line
-    return [line.replace(GLUE, " ") for line in textwrap.wrap(glued, width)]
+    joined = "   ".join(text.replace(" ", GLUE) for text in texts)  # non-breaking spaces keep each text on one line
+    return [line.replace(GLUE, " ") for line in textwrap.wrap(joined, width)]
 
 
 def _loss_lines(losses: LossHistory, width: int) -> list[str]:
     """Draw the highest loss of the steps in each column, and below it what was done with them."""
-    (start, end), (low, high) = losses.steps, losses.scale
-    count = min(words.CHART_COLUMNS, width)
-    bars = BARS if sys.stdout.encoding == "utf-8" else ASCII_BARS
+    num_columns = min(status_format.CHART_COLUMNS, width)
+    bars = _loss_bars(losses, num_columns)
 
-    def column(step: int) -> int:
-        return max(0, min(step, end) - start) * (count - 1) // max(1, end - start)
-
-    finite = [(column(step), min(max(loss, low), high)) for _, step, loss in losses.points if loss is not None]
-    between = [(at, a + (b - a) * (at - i) / (j - i)) for (i, a), (j, b) in pairwise(finite) for at in range(i + 1, j)]
-    cells = {
-        at: bars[round((loss - low) / (high - low or 1) * (len(bars) - 1))] for at, loss in sorted(finite + between)
-    }
-    cells |= {column(step): "!" for _, step, loss in losses.points if loss is None}
-    signs: dict[int, str] = {}
+    markers: dict[int, str] = {}
     legend = []
-    for action, sign in SIGNS.items():
-        if found := [(mark.first, mark.last) for mark in losses.marks if mark.action == action]:
-            signs |= {at: sign for first, last in found for at in range(column(first), column(last) + 1)}
-            legend.append(cut(f"{sign} {action.replace('_', ' ')}: {steps_text(found)}", width))
-    title = f"loss {words.loss_text(losses)}; {low:.3g} to {high:.3g} since step {start}"
-    rows = ("".join(row.get(at, " ") for at in range(count)).rstrip() for row in (cells, signs))
-    return [cut(title, width), *filter(None, rows), *_side_by_side(legend, width), ""]
+    for action, marker in SIGNS.items():
+        step_ranges = [(mark.first, mark.last) for mark in losses.marks if mark.action == action]
+        if not step_ranges:
+            continue
+        for first_step, last_step in step_ranges:
+            first_column = _step_to_column(first_step, losses, num_columns)
+            last_column = _step_to_column(last_step, losses, num_columns)
+            for column in range(first_column, last_column + 1):
+                markers[column] = marker
+        legend.append(cut(f"{marker} {action.replace('_', ' ')}: {steps_text(step_ranges)}", width))
+
+    start_step, _ = losses.steps
+    low, high = losses.scale
+    title = f"loss {status_format.loss_text(losses)}; {low:.3g} to {high:.3g} since step {start_step}"
+    lines = [cut(title, width)]
+    for cells in (bars, markers):
+        row = "".join(cells.get(column, " ") for column in range(num_columns)).rstrip()
+        if row:
+            lines.append(row)
+    return [*lines, *_side_by_side(legend, width), ""]
 
 
-def _node_lines(status: RunStatus, width: int, room: int) -> list[tuple[str, str]]:
+def _step_to_column(step: int, losses: LossHistory, num_columns: int) -> int:
+    start_step, end_step = losses.steps
+    offset = max(0, min(step, end_step) - start_step)
+    return offset * (num_columns - 1) // max(1, end_step - start_step)
+
+
+def _loss_bars(losses: LossHistory, num_columns: int) -> dict[int, str]:
+    """Return the character for each column of the loss chart: a bar, or "!" for a non-finite loss."""
+    low, high = losses.scale
+    points = []
+    nonfinite_columns = []
+    for _, step, loss in losses.points:
+        column = _step_to_column(step, losses, num_columns)
+        if loss is None:
+            nonfinite_columns.append(column)
+        else:
+            clamped_loss = min(max(loss, low), high)
+            points.append((column, clamped_loss))
+
+    interpolated = []
+    for (left_column, left_loss), (right_column, right_loss) in pairwise(points):
+        for column in range(left_column + 1, right_column):
+            change = (right_loss - left_loss) * (column - left_column) / (right_column - left_column)
+            interpolated.append((column, left_loss + change))
+
+    glyphs = BARS if sys.stdout.encoding == "utf-8" else ASCII_BARS
+    loss_range = (high - low) or 1
+    bars = {}
+    for column, loss in sorted(points + interpolated):  # The highest loss of a column is written last.
+        level = round((loss - low) / loss_range * (len(glyphs) - 1))
+        bars[column] = glyphs[level]
+    for column in nonfinite_columns:
+        bars[column] = "!"
+    return bars
+
+
+def _node_lines(status: RunStatus, width: int, max_lines: int) -> list[tuple[str, str]]:
     """Format a line for each node, as far as there is room. Nodes that need attention come first if there is not."""
-    nodes = status.nodes
+    visible_nodes: Sequence[NodeStatus] = status.nodes
+    if len(status.nodes) >= max_lines:
+        by_urgency = sorted(status.nodes, key=needs_attention, reverse=True)
+        visible_nodes = by_urgency[: max(0, max_lines - 2)]
+
     replicas = {replica.replica: replica for replica in status.replicas}
-    is_too_long = len(nodes) >= room
-    shown = sorted(nodes, key=lambda n: not needs_attention(n))[: max(0, room - 2)] if is_too_long else nodes
     columns = ["NODE", "ROLE", "STEP", "HEARTBEAT"]
-    columns += ["REPLICA", "STARTS"] if replicas else []
-    columns += ["RANKS", "HOST"] if width >= (100 if replicas else 80) else []
-    columns += ["NOTE"] if width >= WIDE and any(n.reason for n in shown) else []
+    if replicas:
+        columns += ["REPLICA", "STARTS"]
+    min_width_for_host = 100 if replicas else 80
+    if width >= min_width_for_host:
+        columns += ["RANKS", "HOST"]
+    if width >= WIDE and any(node.reason for node in visible_nodes):
+        columns.append("NOTE")
+
     rows = [columns]
-    for n in shown:
-        cells = {"NODE": n.node_id, "ROLE": words.role_text(n), "STEP": dashed(n.step), "HEARTBEAT": words.age_text(n)}
-        cells |= {"RANKS": words.ranks_text(n.ranks), "HOST": n.host, "NOTE": n.reason}
-        if n.replica in replicas:
-            replica = replicas[n.replica]
-            cells |= {"REPLICA": f"{n.replica} {words.replica_text(replica)}", "STARTS": str(replica.starts)}
+    styles = ["dim"]
+    for node in visible_nodes:
+        cells = _node_cells(node, replicas)
         rows.append([cells.get(column, "-") for column in columns])
-    texts = _table(rows, width)
-    styles = ["dim", *("yellow" if needs_attention(n) else "" for n in shown)]
-    left = [(f"and {len(nodes) - len(shown)} more", "dim")] if len(shown) < len(nodes) else []
-    return [*zip(texts, styles, strict=True), *left]
+        styles.append("yellow" if needs_attention(node) else "")
+    lines = list(zip(_table(rows, width), styles, strict=True))
+
+    num_hidden = len(status.nodes) - len(visible_nodes)
+    if num_hidden:
+        lines.append((f"and {num_hidden} more", "dim"))
+    return lines
+
+
+def _node_cells(node: NodeStatus, replicas: Mapping[int, ReplicaStatus]) -> dict[str, str]:
+    cells = {
+        "NODE": node.node_id,
+        "ROLE": status_format.role_text(node),
+        "STEP": dashed(node.step),
+        "HEARTBEAT": status_format.age_text(node),
+        "RANKS": status_format.ranks_text(node.ranks),
+        "HOST": node.host,
+        "NOTE": node.reason,
+    }
+    if node.replica is not None and node.replica in replicas:
+        replica = replicas[node.replica]
+        cells["REPLICA"] = f"{node.replica} {status_format.replica_text(replica)}"
+        cells["STARTS"] = str(replica.starts)
+    return cells
 
 
 def needs_attention(node: NodeStatus) -> bool:
-    is_silent = node.heartbeat_age_s is not None and node.heartbeat_age_s > SILENT_S
-    is_out = node.role in ("quarantined", "drained") or node.replica_state not in (None, "training", "finished")
-    return node.role != "gone" and (bool(node.reason or node.unprotected or node.differences) or is_silent or is_out)
+    if node.role == "gone":
+        return False
+    has_problem = bool(node.reason or node.unprotected or node.differences)
+    is_unresponsive = node.heartbeat_age_s is not None and node.heartbeat_age_s > SILENT_S
+    is_excluded = node.role in ("quarantined", "drained")
+    is_replica_down = node.replica_state not in (None, "training", "finished")
+    return has_problem or is_unresponsive or is_excluded or is_replica_down
 
 
 def _incident_lines(incidents: Sequence[Incident], history: StepHistory, width: int) -> list[tuple[str, str]]:
     if not incidents:
         return [("no incidents", "dim")]
-    began = {i.name: i.time for i in incidents if history.points} | {i.name: i.time for i in history.interruptions}
-    times = {name: clock_text(time, history.time) for name, time in began.items() if time is not None}
+
+    start_times: dict[str, float | None] = {}
+    if history.points:
+        start_times = {incident.name: incident.time for incident in incidents}
+    for interruption in history.interruptions:
+        start_times[interruption.name] = interruption.time
+
     rows = [["INCIDENT", "CLASS", "TOTAL", "TIME", "LEVEL", "LOST", "FIRST CAUSE"]]
-    for i in incidents[::-1][:MAX_INCIDENTS]:
-        total = i.action if i.total_s is None else f"{i.total_s:.2f} s"
-        rows.append([i.name, i.kind, total, times.get(i.name, "-"), *level_cells(i), i.cause])
-    head, *lines = _table(rows if width >= WIDE else [row[:4] for row in rows], width)
-    earlier = len(incidents) - len(lines)
-    return [(head, "dim"), *((line, "") for line in lines), *([(f"and {earlier} earlier", "dim")] if earlier else [])]
+    for incident in reversed(incidents[-MAX_INCIDENTS:]):
+        total = incident.action if incident.total_s is None else f"{incident.total_s:.2f} s"
+        start_time = start_times.get(incident.name)
+        timestamp = "-" if start_time is None else clock_text(start_time, history.time)
+        rows.append([incident.name, incident.kind, total, timestamp, *level_cells(incident), incident.cause])
+    if width < WIDE:
+        rows = [row[:4] for row in rows]
+
+    header, *body = _table(rows, width)
+    lines = [(header, "dim"), *_with_style(body, "")]
+    num_earlier = len(incidents) - len(body)
+    if num_earlier:
+        lines.append((f"and {num_earlier} earlier", "dim"))
+    return lines
 
 
 def _table(rows: Sequence[Sequence[str]], width: int) -> list[str]:
     """Align the columns. In a narrow terminal the last one is cut first."""
-    return [cut(line, width) for line in table(rows, width=width, shrink=(len(rows[0]) - 1,))]
+    last_column = len(rows[0]) - 1
+    return [cut(line, width) for line in table(rows, width=width, shrink=(last_column,))]
 
 
 @contextlib.contextmanager
 def _keyboard() -> Iterator[list[int]]:
     """Yield the terminal from which single keys can be read, in a list that is empty without one."""
     with contextlib.ExitStack() as stack:
-        terminals = [sys.stdin.fileno()] if sys.stdin.isatty() else []
-        for fd in terminals:
+        terminals = []
+        if sys.stdin.isatty():
+            fd = sys.stdin.fileno()
             stack.callback(termios.tcsetattr, fd, termios.TCSADRAIN, termios.tcgetattr(fd))
             tty.setcbreak(fd)
+            terminals.append(fd)
         yield terminals
 
 
@@ -201,25 +308,28 @@ def _show(live: LiveRun) -> None:
         from rich.live import Live
         from rich.text import Text
     except ImportError as error:
-        raise ConfigError("lmres top needs the library rich: pip install rich") from error
+        raise ConfigError("lmres top requires the rich package; install it with: pip install rich") from error
     console = Console(highlight=False)
 
-    def frame() -> Text:
+    def render_frame() -> Text:
         height = console.height if console.is_terminal else sys.maxsize
         lines = render(live.view, live.incidents, console.width, height)
         return Text("\n").join(Text(line, style) for line, style in lines)  # never read as markup
 
     if not console.is_terminal:
         time.sleep(FIRST_S)
-        console.print(frame())
+        console.print(render_frame())
         return
-    for each in (signal.SIGTERM, signal.SIGHUP):  # like Ctrl-C, so that the terminal gets its screen back
-        signal.signal(each, signal.default_int_handler)
+
+    for signum in (signal.SIGTERM, signal.SIGHUP):  # like Ctrl-C, so that the terminal gets its screen back
+        signal.signal(signum, signal.default_int_handler)
+
     with contextlib.suppress(KeyboardInterrupt), _keyboard() as terminals:
-        with Live(frame(), console=console, screen=True, auto_refresh=False) as screen:
+        with Live(render_frame(), console=console, screen=True, auto_refresh=False) as screen:
             while not live.view.ended:
-                if any(os.read(fd, 16) in LEAVE_KEYS for fd in select.select(terminals, [], [], REFRESH_S)[0]):
+                readable, _, _ = select.select(terminals, [], [], REFRESH_S)
+                if any(os.read(fd, 16) in LEAVE_KEYS for fd in readable):
                     return
-                screen.update(frame(), refresh=True)
-        console.print(frame())
+                screen.update(render_frame(), refresh=True)
+        console.print(render_frame())
         console.print("the run has ended; lmres incidents --events shows its incidents", markup=False)

@@ -8,12 +8,17 @@ from lmres import __version__
 from lmres.cli.command import CommandOutput
 from lmres.policy.schema import SCHEMA_VERSION
 
-HELP = "print versions"
+HELP = "print the versions of lmres, torch, Python and the policy schema"
 
 
 def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
-    torch = next((found.version for found in metadata.distributions(name="torch")), None)
-    python = platform.python_version()
-    versions = {"lmres": __version__, "torch": torch, "python": python, "policy_schema_version": SCHEMA_VERSION}
-    output.emit(versions, "\n".join(f"{name} {value or 'not installed'}" for name, value in versions.items()))
+    torch_version = next((distribution.version for distribution in metadata.distributions(name="torch")), None)
+    versions = {
+        "lmres": __version__,
+        "torch": torch_version,
+        "python": platform.python_version(),
+        "policy_schema_version": SCHEMA_VERSION,
+    }
+    lines = [f"{name} {version or 'not installed'}" for name, version in versions.items()]
+    output.emit(versions, "\n".join(lines))
     return 0
